@@ -1,7 +1,8 @@
 """The exchange of an elastic job: mix with the partners that are connected.
 
 Each learner draws its partners among those that it sees training. After a death or a join learners may disagree on
-that for a step. If nothing comes from place k, T[j,k] is added to T[j,j], so mixing still keeps the mean of a pair.
+that for a step, and so on T. Both learners of a pair therefore use the smaller of their T[j,k] and T[k,j], or 0 if
+nothing comes, and add the rest to T[j,j]. So mixing still keeps their sum.
 """
 
 import logging
@@ -88,7 +89,8 @@ class ElasticExchange(PartnerExchange):
         messages, surveys = zip(own, *self._ranks.background.receive(), strict=True)
         self._sizes = [len(message) for message in messages]
         partners = self._row if self._health.check(Survey.of_all(surveys)) else {}
-        return Swap(self._network, WEIGHTS, [self._due], torch.cat(messages) if surveys[1:] else own[0], partners)
+        message = torch.cat(messages) if surveys[1:] else own[0]
+        return Swap(self._network, WEIGHTS, [self._due], message, partners, self._row)
 
     def settle(self) -> None:
         if any(self.learners.gather_local(self._published == self.step and self._swap is not None)):
@@ -106,11 +108,14 @@ class ElasticExchange(PartnerExchange):
     def _wait_for_partners(self, _: object) -> list[tuple[dict[int, float], list[int], dict[int, Tensor]]]:
         assert self._swap
         self._stragglers.begin_wait(may_warn=self.learners.membership.should_log)
-        self._whole = cast(Swap, self._swap()).wait()
+        swap = cast(Swap, self._swap())
+        self._whole = swap.wait()
         self._stragglers.end_wait()
+        row = {k: swap.shares[k] for k in self._whole}
+        row[self.learners.rank] = sum(share - row.get(k, 0) for k, share in self._row.items())
         parts, places = {k: message.split(self._sizes) for k, message in self._whole.items()}, list(self._peers)
         by_rank = ({k: parts[k][rank] for k in parts} for rank in range(self._ranks.size))
-        return [(self._row, [self.learners.rank, *places], received) for received in by_rank]
+        return [(row, [self.learners.rank, *places], received) for received in by_rank]
 
     def _wait_for_others(self) -> None:
         self._receive()
@@ -121,7 +126,6 @@ class ElasticExchange(PartnerExchange):
             if self._whole:
                 own, other = self._message.view(torch.uint8), next(iter(self._whole.values()))
                 self._network.note_average(self.codec.distance(own, other))
-        self._row[self.learners.rank] = sum(share for k, share in self._row.items() if k not in self._received)
 
     def _mix_arrived(self) -> None:
         if self._partner_weights:
@@ -170,5 +174,5 @@ class StragglerCheck:
                     "%s is a straggler: its step takes %.2g s instead of %.2g s, and all learners wait for it. If the "
                     "others can read its data too, stop it or pass asynchronous=True to DecentralizedOptimizer. Either "
                     "way, data that only this learner has would hardly be learned",
-                    name, times[name], usual,
+                    name, times[name], usual, extra={"event": "straggler"},
                 )  # fmt: skip

@@ -31,7 +31,7 @@ from horovod_dpsgd.job.elastic.malformed import Malformed, decoding, field
 from horovod_dpsgd.job.elastic.options import Address
 from horovod_dpsgd.job.elastic.timeouts import HANDSHAKE_TIMEOUT
 
-PROTOCOL = b"DPSGD/12"
+PROTOCOL = b"DPSGD/13"
 TOKEN = 32  # bytes of a nonce, and of an HMAC-SHA256
 MAX_FROM_CLIENT, MAX_FROM_LISTENER = 2**16, 2**22  # bytes of a signed message
 

@@ -59,10 +59,22 @@ class Round:
 
 
 class Swap(Round):
-    """Starts to send `tensor` [n], in host memory, to those of `places` that train. It must not change until `wait`."""
+    """Starts to send `tensor` [n], in host memory, to those of `places` that train. It must not change until `wait`.
 
-    def __init__(self, network: Network, kind: str, index: list[int], tensor: Tensor, places: Iterable[int]) -> None:
-        super().__init__(network, kind, index, dict.fromkeys(places, Message({}, tensor.view(torch.uint8))))
+    shares: by place, how much this learner would take of that one's tensor. `wait` lowers each to the partner's own.
+    """
+
+    def __init__(
+        self,
+        network: Network,
+        kind: str,
+        index: list[int],
+        tensor: Tensor,
+        places: Iterable[int],
+        shares: Mapping[int, float] | None = None,
+    ) -> None:
+        self.shares, payload = dict(shares or {}), tensor.view(torch.uint8)
+        super().__init__(network, kind, index, {k: Message({"share": self.shares.get(k)}, payload) for k in places})
         self._tensor = tensor
 
     def wait(self) -> dict[int, Tensor]:
@@ -71,6 +83,8 @@ class Swap(Round):
         for place, message in self.messages().items():
             if len(message.payload) == self._tensor.nbytes:
                 received[place] = message.payload.view(self._tensor.dtype)
+                if self.shares:
+                    self.shares[place] = min(self.shares[place], message.header["share"])
             else:
                 log.warning("%s of another size from learner %d: all must train the same parameters", self._kind, place)
         return received
