@@ -11,7 +11,7 @@ import torch
 from conftest import slow
 from support.elastic_jobs import PATIENCE
 from support.elastic_networks import Networks, in_thread, until
-from support.simulated_pairs import ABSENCE, COUNTERS, NUMEL, Job, learner_of_one_rank, published
+from support.simulated_pairs import COUNTERS, NUMEL, Job, learner_of_one_rank, published
 
 from horovod_dpsgd.gossip.async_pairs import elastic_pairs
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
@@ -200,7 +200,7 @@ def test_a_learner_that_could_not_follow_the_job_for_long_gives_no_weights(monke
     job.run(seconds)
     evaluating.is_waiting = False
     job.run(1)
-    assert (evaluating.network.status.missed_steps > ABSENCE) == is_outdated
+    assert evaluating.network.status.has_good_weights != is_outdated
     assert is_outdated == (training.network.averaged_at[-1] <= start)
 
 

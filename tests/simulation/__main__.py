@@ -10,6 +10,7 @@ import sys
 import tempfile
 import traceback
 from collections import Counter
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
 import torch
@@ -18,6 +19,7 @@ from . import system
 from .invariants import INVARIANTS
 from .job import Job
 from .model import Model, make_optimizer
+from .mutations import PROTOCOL_FILES
 from .plan import Plan
 from .planted import BUGS
 from .scenarios import SCENARIOS
@@ -31,30 +33,32 @@ MIN_SHARE, MIN_SEEDS = 0.05, 50  # an invariant must apply to this share of the 
 
 def jobs(text):
     """Return pairs of a seed or scenario, and the bug to plant in it."""
+    if text == "scenarios":
+        return [(name, None) for name in SCENARIOS]
     if text in BUGS:
         return [(BUGS[text].scenario, text)]
     first, _, last = text.partition("-")
     return [(name, None) for name in ([text] if text in SCENARIOS else range(int(first), int(last or first) + 1))]
 
 
-def simulate(name, bug, folder, is_verbose):
+def simulate(name, bug, folder, is_verbose, schedule):
     """Return whether a job holds, and the invariants that have applied. It needs a process of its own."""
     if bug:
         BUGS[bug].plant()
     plan, check = SCENARIOS.get(name) or (Plan.of(name), None)
-    scheduler.random.seed(0 if check else name)
+    scheduler.random.seed(schedule if check else name)
     torch.default_generator.manual_seed(0)
     job = Job(plan, folder, is_verbose)
     job.say(plan)
     job.run()
     job.say(f"the checksum of all packets is {network.trace}")
-    replay = f"{COMMAND} {name}" + f" --plant {bug}" * bool(bug) + " --verbose"
+    replay = f"{COMMAND} {name}" + f" --plant {bug}" * bool(bug) + f" --schedule {schedule}" * bool(schedule)
     holds, applied = True, set()
     for invariant, cases in INVARIANTS.items():
         for is_right, report in cases(job):
             applied.add(invariant)
             if not is_right:
-                print(f"{invariant}: {report}. Replay: {replay}")
+                print(f"{invariant}: {report}. Replay: {replay} --verbose")
                 holds = False
                 break
     if check and holds:
@@ -62,13 +66,26 @@ def simulate(name, bug, folder, is_verbose):
     return holds, list(applied)
 
 
-def simulate_in_fork(name, bug, is_verbose):
+@contextmanager
+def measuring_branches(folder, name):
+    """Write the data of coverage.py for the protocol's files, with the job's name as their context."""
+    from coverage import Coverage
+
+    options = {"branch": True, "concurrency": "greenlet", "include": list(map(str, PROTOCOL_FILES))}
+    coverage = Coverage(folder / f".coverage.{name}", context=str(name), config_file=False, **options)
+    with coverage.collect():
+        yield
+    coverage.save()
+
+
+def simulate_in_fork(name, bug, is_verbose, schedule=0, coverage=None):
     with tempfile.TemporaryDirectory(prefix="simulation-") as folder:
         result = Path(folder, "result.json")
         if not (child := os.fork()):
             faulthandler.dump_traceback_later(REAL_TIME_LIMIT, exit=True)
             try:
-                result.write_text(json.dumps(simulate(name, bug, Path(folder), is_verbose)))
+                with measuring_branches(coverage, name) if coverage else nullcontext():
+                    result.write_text(json.dumps(simulate(name, bug, Path(folder), is_verbose, schedule)))
                 os._exit(0)
             except BaseException:
                 print(f"{name}: {traceback.format_exc()}")
@@ -98,9 +115,11 @@ def report_coverage(applied, seeds):
 
 def main():
     parser = argparse.ArgumentParser(COMMAND, description=__doc__)
-    parser.add_argument("jobs", type=jobs, nargs="+", metavar="FIRST[-LAST] | SCENARIO | BUG")
+    parser.add_argument("jobs", type=jobs, nargs="+", metavar="FIRST[-LAST] | SCENARIO | scenarios | BUG")
     parser.add_argument("--verbose", action="store_true", help="print the messages of all processes")
     parser.add_argument("--plant", choices=BUGS, metavar="BUG", help="put this bug of planted.py into the library")
+    parser.add_argument("--schedule", type=int, default=0, metavar="SEED", help="of the threads in scenarios")
+    parser.add_argument("--coverage", type=Path, metavar="FOLDER", help="write each job's branch coverage there")
     parser.add_argument("-x", "--exitfirst", action="store_true", help="stop at the first job that fails")
     args = parser.parse_args()
     sys.stdout.reconfigure(line_buffering=True)
@@ -110,7 +129,7 @@ def main():
     gc.disable()  # its timing would change the order of finalizers
     names, failed, applied = [], [], Counter()
     for name, bug in itertools.chain(*args.jobs):
-        holds, invariants = simulate_in_fork(name, bug or args.plant, args.verbose)
+        holds, invariants = simulate_in_fork(name, bug or args.plant, args.verbose, args.schedule, args.coverage)
         names.append(name)
         if name not in SCENARIOS:
             applied.update(invariants)

@@ -1,5 +1,6 @@
 """What happens inside the library, where no script can see it. Faults are aimed at the same places."""
 
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -9,11 +10,13 @@ from horovod_dpsgd.gossip.async_pairs.elastic_pairs import PairLinks
 from horovod_dpsgd.gossip.transports.elastic import ElasticExchange
 from horovod_dpsgd.job.elastic import mean
 from horovod_dpsgd.job.elastic.events import EventLog
+from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.membership import Membership
-from horovod_dpsgd.job.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.elastic.peer import Peer, Stage, WeightState
 from horovod_dpsgd.job.elastic.writer import Candidate
 from horovod_dpsgd.script.checkpoints import folder
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
+from horovod_dpsgd.script.elastic.joining import Joining
 from horovod_dpsgd.script.elastic.run import ElasticRun
 
 from .model import Reading
@@ -48,6 +51,7 @@ class Saved(NamedTuple):
     batches: int
     model: Reading
     state: State
+    by: Script
 
     @property
     def is_local(self):
@@ -81,6 +85,14 @@ class Join(NamedTuple):
     ready: list[int]
 
 
+class Use(NamedTuple):
+    """A learner's weights go to others. role: "partner" or "donor"."""
+
+    time: float
+    script: Script
+    role: str
+
+
 class LinkChange(NamedTuple):
     time: float
     script: Script
@@ -104,7 +116,7 @@ class History:
     def __init__(self, job):
         self._job, self._inputs, self.bytes_of_means, self.listings = job, {}, 0, {}
         self.updates, self.means, self.checkpoints, self.resumes, self.given_states = [], [], [], [], []
-        self.handovers, self.joins, self.link_changes = [], [], []
+        self.handovers, self.joins, self.link_changes, self.uses = [], [], [], []
         observe(mean._Call, "__init__", self._begin_mean)
         observe(mean._Call, "agreeing_members", self._end_mean)
         observe(mean, "Round", self._round_of_mean)
@@ -112,7 +124,12 @@ class History:
         observe(CheckpointFolder, "save", self._change_folder)
         observe(CheckpointFolder, "save_local", self._change_folder)
         observe(CheckpointFolder, "load", self._resume)
-        observe(Membership, "fetch", self._fetch)
+        observe(Membership, "fetch", partial(self._reach, "join"))
+        observe(Membership, "hand_over", self._hand_over)
+        observe(Joining, "catch_up", partial(self._reach, "catch-up"))
+        observe(Health, "_change_to", self._change_weight_state)
+        observe(PairLinks, "_encode", self._encode)
+        observe(ElasticExchange, "_send", self._send_weights)
         observe(ElasticRun, "load_part", self._load_part)
         observe(ElasticRun, "load_weights", self._load_part)
         observe(EventLog, "write", self._write_event)
@@ -167,7 +184,8 @@ class History:
         sleep(WRITE_SECONDS)
         real(path, state, **keywords)
         model, batches = Reading.of(state["model"]["ledger"], state["model"]["weights"]), int(path.stem.split("-")[-1])
-        self.checkpoints.append(Saved(now(), path, state["step"], batches, model, self._state_in(state)))
+        saved = Saved(now(), path, state["step"], batches, model, self._state_in(state), current().script)
+        self.checkpoints.append(saved)
         self.listings[path.parent].append(self._files(path.parent))
         current().host.say(f"saves {path.name} at step {state['step']}")
 
@@ -177,16 +195,28 @@ class History:
         return path
 
     def _resume(self, real, folder, *arguments):
+        if self.updates:
+            self._job.reach("resume")
         files, checkpoint = self._files(folder.path), real(folder, *arguments)
         self.resumes.append(Resume(current().script, files, checkpoint and self._state_in(checkpoint)))
         return checkpoint
 
     # Joining
 
-    def _fetch(self, real, *arguments, **keywords):
+    def _reach(self, point, real, *arguments, **keywords):
         if self.updates:
-            self._job.reach("join")
+            self._job.reach(point)
         return real(*arguments, **keywords)
+
+    def _hand_over(self, real, *arguments, **keywords):
+        self.uses.append(Use(now(), current().script, "donor"))
+        self._reach("handover", real, *arguments, **keywords)
+
+    def _change_weight_state(self, real, health, state):
+        real(health, state)
+        if state != WeightState.GOOD:
+            current().host.say(f"[{current().pid}] its weights are {state.name}")
+            self._job.reach("repair")
 
     def _load_part(self, real, run, state, **keywords):
         real(run, state, **keywords)
@@ -210,6 +240,16 @@ class History:
     async def _close_link(self, real, peer):
         await real(peer)
         self.link_changes.append(LinkChange(now(), current().script, self.script_of(peer.status.born), is_up=False))
+
+    def _encode(self, real, *arguments):
+        if message := real(*arguments):
+            self.uses.append(Use(now(), current().script, "partner"))
+        return message
+
+    def _send_weights(self, real, *arguments):
+        if (swap := real(*arguments)).partners:
+            self.uses.append(Use(now(), current().script, "partner"))
+        return swap
 
     def _exchange(self, real, *arguments):
         self._job.reach("exchange")

@@ -9,7 +9,7 @@ from itertools import combinations, pairwise
 import torch
 
 from horovod_dpsgd.elastic.agent import PREEMPTED
-from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.elastic.membership import PlaceTaken
 
 from .job import SLOWDOWN
 from .model import schedule
@@ -40,8 +40,7 @@ def invariant(check):
 def job_ends(job):
     """Once the faults stop the job ends, without an error of the library. It succeeds, unless its script cannot."""
     for error in job.crashes:
-        is_place_taken = isinstance(error, MachineError) and "start this one again" in str(error)
-        yield isinstance(error, ScriptError) or is_place_taken, f"the library raises {error!r:.200}"
+        yield isinstance(error, ScriptError | PlaceTaken), f"the library raises {error!r:.200}"
     yield job.has_ended, f"it still runs, with {job.living()}"
     report = f"it ends with the statuses {[host.statuses for host in job.hosts]}"
     yield job.has_succeeded != job.plan.must_fail, report
@@ -168,7 +167,7 @@ def weights_are_only_averaged(job):
     blocks = [block for block in _blocks(job) if block.is_first or _has_healthy_member(block.means[0])]
     models += [(f"the mean of step {block.inside.step}", block.inside.model) for block in blocks]
     for script in job.scripts:
-        steps = [step for step in script.steps if not (script.diverged_at and math.isnan(step.after.model.error))]
+        steps = [step for step in script.steps if not (script.diverged_at and step.after.model.has_diverged)]
         models += [(f"{script} at step {step.after.step}", step.after.model) for step in steps]
     for name, model in models:
         is_kept = model.drift < (0.2 if job.plan.is_compressed else 1e-4)
@@ -380,9 +379,46 @@ def healthy_hosts_train(job):
                 seconds = times[-1] - times[0]
                 yield seconds <= limit, f"{script} is left out, while others train for {seconds:.0f} s"
     for script in job.scripts:
-        broken = [step for step in script.steps if math.isnan(step.after.model.error)]
+        broken = [step for step in script.steps if step.after.model.has_diverged]
         if broken:
             yield len(broken) <= JOINING_STEPS, f"{script} takes {len(broken)} steps with diverged weights"
+
+
+# 9. Bad weights
+
+
+@invariant
+def bad_weights_stay_out(job):
+    """Until it has received good weights, such a learner is no partner, no donor, and no part of what is written."""
+    history = job.history
+    for script in job.scripts:
+        uses = [(use.time, f"a {use.role}") for use in history.uses if use.script is script]
+        uses += [(saved.state.time, "saved") for saved in history.checkpoints if saved.is_local and saved.by is script]
+        means = [block.means[0] for block in _blocks(job) if block.is_first]
+        uses += [(mean.time, "in the result") for mean in means if script in mean.inputs]
+        for start, end in _times_with_bad_weights(job, script):
+            roles = sorted({role for time, role in uses if start.time < time < end})
+            report = f"{script} has {start.model.training:.0f} steps of training at step {start.step}"
+            yield not roles, f"{report} and the error {start.model.error:.2f}, but is {' and '.join(roles)}"
+
+
+def _times_with_bad_weights(job, script):
+    """Yield a state with bad weights, and when they were replaced. It reads the weights, and not the library's verdict.
+
+    Weights are outdated if one step has taken their learner far beyond their training, unless it has trained apart.
+    """
+    handovers = [each for each in job.history.handovers if each.script is script]
+    repairs = [each.state.time for each in handovers if each.has_weights]
+    means = [mean.time for mean in job.history.means if mean.script is script and script not in mean.inputs]
+    for step in script.steps:
+        before, after = step.before, step.after
+        missed = (after.step - after.model.training) - max(0, before.step - before.model.training)
+        is_apart = any(each.keeps_exchanges and before.time <= each.state.time <= after.time for each in handovers)
+        is_exempt = is_apart or job.plan.is_compressed or _has_new_weights(job, script, step)
+        if after.model.has_diverged:
+            yield after, min((time for time in repairs if time > after.time), default=math.inf)
+        elif missed > FAR_BEHIND + AGING and not is_exempt:
+            yield after, min((time for time in repairs + means if time > after.time), default=math.inf)
 
 
 # What the invariants share

@@ -60,7 +60,8 @@ class Host:
     def _launch(self):
         plan = self._job.plan
         meet = ",".join(f"127.0.0.{number + 1}:29400" for number in plan.meet)
-        options = f"--learners={plan.hosts[self._number]} --places={plan.places} --min-learners={plan.places} "
+        options = f"--learners={plan.hosts[self._number]} --places={plan.places} "
+        options += f"--min-learners={plan.min_learners or plan.places} "
         options += f"--meet={meet} --listen={self.address} --quorum={plan.quorum} --silence={SILENCE} --no-encrypt"
         sys.argv[1:] = [*options.split(), "--max-restarts=5", "--module", "train"]
         return launcher.main()
@@ -86,7 +87,7 @@ class Host:
 class Job(logging.Handler):
     """Runs a plan, and keeps what the invariants need.
 
-    scripts: of all learners, in the order of their start.
+    scripts: of all learners, in the order of their start. warnings: their log records.
     strikes: the faults that have happened, each with its time and its victim. faults_end_at: when the last was over.
     """
 
@@ -94,7 +95,7 @@ class Job(logging.Handler):
         super().__init__()
         self.plan, self.folder, self._is_verbose = plan, scratch, is_verbose
         self.hosts = [Host(self, number) for number in range(len(plan.hosts))]
-        self.scripts, self.crashes, self.messages, self.history = [], [], [], History(self)
+        self.scripts, self.crashes, self.warnings, self.history = [], [], [], History(self)
         self.strikes, self.faults_end_at = [], now()
         self.has_ended, self.succeeded_at, self._failed_at, self._reached = False, None, None, Counter()
 
@@ -180,8 +181,8 @@ class Job(logging.Handler):
                 process.kill()
             case "exception":
                 victim.fault = "exception"
-            case "divergence":
-                victim.diverges = True
+            case "divergence" | "explosion":
+                victim.bad_gradient = math.nan if fault.kind == "divergence" else 1e9
             case "busy worker":
                 process.ordered_jobs.put(partial(sleep, fault.seconds))
             case "hang" | "compiling":
@@ -219,8 +220,8 @@ class Job(logging.Handler):
         if record.exc_info:
             self.note_crash(record.exc_info[1], self.format(record))
         else:
-            self.messages.append(self.format(record))
-            current().host.say(f"[{current().pid}] {self.messages[-1]}")
+            self.warnings.append(record)
+            current().host.say(f"[{current().pid}] {self.format(record)}")
 
     def say(self, text):
         if self._is_verbose:

@@ -31,6 +31,10 @@ class Reading(NamedTuple):
         error = weights.detach().dist(OPTIMUM) / (OPTIMUM - INITIAL).norm()
         return cls(float(drift), float(values[size]), values[size + 1 :], float(error))
 
+    @property
+    def has_diverged(self):
+        return not self.error < 1000
+
     def equals(self, other):
         return np.array_equal(np.hstack(self), np.hstack(other), equal_nan=True)
 

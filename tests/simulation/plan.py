@@ -32,7 +32,8 @@ TARGETS = {  # the points at which faults strike, with their relative frequencie
     "last block": 1.5,
     "end": 1,
 }
-TARGETS_AFTER_A_DEATH = {"join": 4, "first batch": 4}  # only a death makes a learner join
+TARGETS_AFTER_A_DEATH = {"resume": 2, "join": 4, "handover": 2, "first batch": 4, "catch-up": 2}
+TOPOLOGIES = {"matching": 3, "ring": 2, "random-ring": 1, "complete": 1, "exponential": 1}
 SURVIVED = ("hang", "busy worker", "suspension", "reset", "partition", "SIGUSR1")
 LONG = 48  # steps: enough to fall behind by more than the protocol's limit of 20, and to come back
 
@@ -61,6 +62,7 @@ class Plan:
     saves_in_loop: as in the README, and not in a block after `checkpointing()`.
     logs_every_step: whether the script reads `is_first` and takes a `latest_mean` after each step.
     logs_mean_loss, averages_metric: whether the script calls `mean_of` after each step, and in each evaluation.
+    agrees_before_training: whether it shares its configuration and takes a mean before the job has begun.
     cannot_save: whether every writer raises the same error. must_fail: whether status 0 would be wrong.
     walking_weights: further weights, to which each learner adds noise in its first `walking_batches`.
     """
@@ -86,6 +88,8 @@ class Plan:
     logs_every_step: bool = False
     logs_mean_loss: bool = False
     averages_metric: bool = False
+    agrees_before_training: bool = False
+    min_learners: int | None = None
     cannot_save: bool = False
     must_fail: bool = False
     walking_weights: int = 0
@@ -119,7 +123,7 @@ class Plan:
         draw = random.Random(seed)
         steps = LONG if seed % 3 == 0 else draw.choice([6, 6, 12])
         # The cost of a job grows with the square of its learners
-        frequencies = [65, 32, 3] if steps == LONG else [54, 38, 6, 1, 0.4, 0.3, 0.3]
+        frequencies = [62, 33, 5] if steps == LONG else [46, 40, 12, 1, 0.4, 0.3, 0.3]
         (places,) = draw.choices(range(2, 2 + len(frequencies)), frequencies)
         hosts = draw.choice([(places,), (1,) * places, (1,) * places, (places - places // 2, places // 2)])
         is_asynchronous, optimizer = draw.random() < 0.55, draw.choice(["SGD", "SGD", "AdamW"])
@@ -156,8 +160,9 @@ class Plan:
         plan.faults.extend(plan._draw_faults(draw))
         if draw.random() < 0.04:
             plan = plan._with_slow_links()
-        if draw.random() < (0.35 if steps == LONG else 0.08):
-            plan = replace(plan, faults=plan._draw_rare_faults(draw) + plan.faults[2:])
+        if draw.random() < (0.7 if steps == LONG else 0.25) and not cannot_save:
+            plan = replace(plan, faults=plan._draw_aimed_faults(draw))
+        (plan.keywords["topology"],) = draw.choices(list(TOPOLOGIES), TOPOLOGIES.values())
         plan.keywords["slow_momentum"] = optimizer == "AdamW" and draw.random() < 0.5
         return plan
 
@@ -165,21 +170,40 @@ class Plan:
         keywords = self.keywords | {"compression": 64}
         return replace(self, keywords=keywords, bytes_per_second=5e4, walking_weights=2**14, walking_batches=self.steps)
 
-    def _draw_rare_faults(self, draw):
-        """Return faults that lead where independent ones seldom do."""
+    def _draw_aimed_faults(self, draw):
+        """Return faults that force a recovery, and usually another that strikes in it. Independent ones seldom do."""
         early, seconds = draw.randint(2, 3 * self.places), round(draw.uniform(1.5, 4), 1)
+        batches = self.steps * self.places
+        batch = draw.choice([batches // 2, batches, draw.randint(1, batches), draw.randint(1, batches)])
+        divergence = [Fault("divergence", "batch", batch, 0, "same", 0)]
         lost_messages = [Fault("reset", "exchange", count, 0, "same", 0) for count in (early, early + 4)]
+        blackout = [Fault("blackout", "batch", batch, 0, "any", 0.5)]
         late_join = [Fault("kill", "batch", early, 0, "any", 0), Fault("hang", "first batch", 1, 0, "same", seconds)]
         far_behind = [Fault("suspension", "batch", early, 0, "any", SILENCE + seconds)]
-        return draw.choice([late_join, far_behind]) if self.steps == LONG else lost_messages
+        cut_off = [Fault("partition", "batch", early, 0, "any", SILENCE + seconds)]
+        long_block = [Fault("hang", "block", 1, 0, "same", seconds)]
+        recoveries = [(divergence, ["divergence", "divergence", "repair", "handover"])]  # each with its moments
+        if self.steps == LONG:
+            recoveries += [(faults, ["catch-up", "join", "handover"]) for faults in (late_join, far_behind, cut_off)]
+            recoveries.append((long_block if self.is_asynchronous else far_behind, ["repair", "repair", "join"]))
+        else:
+            recoveries += [(lost_messages, ["mean"]), (blackout, ["resume", "join", "handover"])]
+        faults, moments = draw.choice(recoveries)
+        second = Fault(
+            kind=draw.choice(["kill", "reset", "partition", draw.choice(self._kinds())]),
+            point=(point := draw.choice([*moments, *moments, "save", "last mean"])),
+            count=draw.randint(1, 3) if point in ("join", "handover", "save") else 1,
+            delay=draw.choice([0, round(draw.uniform(0, 0.1), 3)]),
+            victim=draw.choice(["same", "other"]),
+            seconds=draw.choice([0.5, 2.5 * SILENCE, 1.5 * STALL_TIMEOUT]),
+        )
+        return [*faults, second] if draw.random() < 0.85 else faults
+
+    def _kinds(self):
+        return [kind for kind in FAULTS if len(self.hosts) > 1 or kind not in OF_HOSTS]
 
     def _draw_faults(self, draw):
-        batches = self.steps * self.places
-        if draw.random() < 0.06 and not self.cannot_save:  # no other fault may take the healthy learners away
-            before_mean = self.evaluate_every * self.places
-            yield Fault("divergence", "batch", draw.choice([before_mean, draw.randint(1, batches)]), 0, "same", 0)
-            return
-        kinds = [kind for kind in FAULTS if len(self.hosts) > 1 or kind not in OF_HOSTS]
+        batches, kinds = self.steps * self.places, self._kinds()
         (count,) = draw.choices(range(4), [1, 9, 7, 3])
         most = {"batch": batches, "exchange": batches // 2, "mean": 20 * self.places, "last block": self.places}
         most["piece of the weights"], targets = 6 * self.places, TARGETS

@@ -201,7 +201,7 @@ BUGS = {
     ),
     "only_the_first_counts": Bug(
         "job.elastic.learners:ElasticLearners._mean_of_places",
-        "status.is_healthy",
+        "status.has_good_weights",
         "status.is_first",
         "means_leave_nobody_out",
         "a_job_without_faults_restarts_nobody",
@@ -219,6 +219,20 @@ BUGS = {
         "self.idle_updates - 1",
         "training_finds_the_optimum",
         "an_asynchronous_job_without_faults_restarts_nobody",
+    ),
+    "forgotten_donor": Bug(
+        "job.elastic.network:Network.furthest_step",
+        "self._lost_steps[self.status.run_id]",
+        "0",
+        "bad_weights_stay_out",
+        "a_learner_that_is_cut_off_while_it_catches_up_is_not_averaged_with",
+    ),
+    "unequal_shares": Bug(
+        "job.elastic.swap:Swap.wait",
+        "if self.shares:",
+        "if False:",
+        "batches_count_once",
+        "a_ring_keeps_the_sum_while_its_learners_disagree_on_who_trains",
     ),
     "subtracted_average": Bug(
         "gossip.async_pairs.pair_protocol:PairProtocol._correct",

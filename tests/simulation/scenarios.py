@@ -3,6 +3,9 @@
 from dataclasses import replace
 from functools import partial
 
+from horovod_dpsgd.job.elastic.membership import PlaceTaken
+from horovod_dpsgd.job.elastic.peer import Stage
+
 from .plan import STALL_TIMEOUT, Fault, Plan
 
 SCENARIOS = {}
@@ -47,9 +50,23 @@ def joins(job, script):
     return sum(join.script is script for join in job.history.joins)
 
 
-def has_said(job, text):
-    """For what the user has to be told. What has happened is in `job.history` and `job.scripts`."""
-    return any(text in message for message in job.messages)
+def warnings(job, event):
+    """Return the arguments of the log records of this kind. What has happened is in `job.history` and `job.scripts`."""
+    return [record.args for record in job.warnings if getattr(record, "event", None) == event]
+
+
+def status(script):
+    return script.membership.network.status
+
+
+def runs(job):
+    return len({join.run for join in job.history.joins})
+
+
+def has_most_training(job):
+    """Return whether the final model is about as trained as any learner ever was."""
+    most = max(step.after.model.training for script in job.scripts for step in script.steps)
+    return all(script.blocks[-1].inside.model.training > most - 5 for script in final_writers(job))
 
 
 ASYNCHRONOUS, AUTO = {"asynchronous": True}, {"asynchronous": True, "compression": "auto"}
@@ -70,7 +87,8 @@ def a_lost_block_after_the_final_checkpoint_is_repeated_alone(job):
 
 @scenario(fault("kill", "block", count=4), steps=15, saves_in_loop=True, evaluates_last_step=False, must_fail=True)
 def a_lost_block_that_no_resume_would_repeat_fails_the_job(job):
-    assert has_said(job, "lost in the last averaged() block") and {host.statuses[-1] for host in job.hosts} == {2}
+    assert any(script.membership.lifecycle.writer.has_lost_earlier_block() for script in job.scripts)
+    assert {host.statuses[-1] for host in job.hosts} == {2}
 
 
 @scenario(steps=36, saves_in_loop=True, cannot_save=True, must_fail=True)
@@ -117,9 +135,9 @@ def without_a_quorum_too_a_learner_that_has_reconnected_yields_to_the_majority(j
     assert [script.membership.place for script in final_writers(job)] == [1]
 
 
-@scenario(fault("reset", "mean", count=14, delay=0.3), quorum=2, steps=6, evaluate_every=3, checkpoint_every=2,
-          step_seconds=(0.75, 0.25, 0.3), latency=0.02, logs_every_step=True,
-          keywords={"local_checkpoints": True})  # fmt: skip
+@scenario(fault("hang", "block", seconds=4.5), fault("reset", "block", delay=4),
+          quorum=2, steps=6, evaluate_every=3, checkpoint_every=1000, step_seconds=(1,) * 3, evaluates_last_step=False,
+          logs_every_step=True)  # fmt: skip
 def a_first_learner_that_has_to_catch_up_is_not_waited_for_at_the_end(job):
     assert any(joins(job, script) > 1 for script in job.scripts) and repeats_last_steps(job)
 
@@ -127,7 +145,7 @@ def a_first_learner_that_has_to_catch_up_is_not_waited_for_at_the_end(job):
 @scenario(fault("partition", "last block", count=2, victim="any", seconds=9), hosts=(1, 1), meet=(0, 1), quorum=2,
           saves_in_loop=True)  # fmt: skip
 def a_replacement_gives_up_the_place_of_a_learner_that_waits_for_the_quorum(job):
-    assert any("another learner has place 0" in str(error) for error in job.crashes)
+    assert any(isinstance(error, PlaceTaken) for error in job.crashes)
 
 
 @scenario(fault("reset", "end", victim="same"))
@@ -137,7 +155,7 @@ def a_reset_at_the_end_fails_nobody(job):
 
 @scenario(fault("hang", "last block", seconds=30))
 def a_long_last_block_is_waited_for_with_a_warning(job):
-    assert not restarts(job) and has_said(job, "has finished, and waits for learner 0")
+    assert not restarts(job) and warnings(job, "waiting")
 
 
 KILL, HANG = fault("kill", "batch", count=4), fault("hang", "first batch", victim="same", seconds=90)
@@ -145,7 +163,9 @@ KILL, HANG = fault("kill", "batch", count=4), fault("hang", "first batch", victi
 
 @scenario(KILL, HANG, **WITHOUT_STOPS, steps=60, step_seconds=(0.2,) * 3)
 def a_replacement_that_hangs_in_its_first_batch_is_replaced(job):
-    assert has_said(job, "its first batch has taken 36 s") and job.scripts[-1].steps
+    hung = job.scripts[job.plan.places]
+    assert status(hung).stage == Stage.JOINING and 0 < hung.process.ended_at - hung.entry.time - 6 * STALL_TIMEOUT < 1
+    assert warnings(job, "hung") and job.scripts[-1].steps
 
 
 @scenario(KILL, HANG)
@@ -161,7 +181,7 @@ def a_replacement_has_time_to_compile(job):
 
 @scenario(fault("hang", "batch", count=9, seconds=60), **WITHOUT_STOPS, steps=120, keywords=ASYNCHRONOUS)
 def a_learner_that_hangs_in_an_asynchronous_job_is_replaced(job):
-    assert has_said(job, "learner 0 ends: others have trained") and restarts(job) == 1
+    assert [place for place, _ in warnings(job, "hung")] == [0] and restarts(job) == 1
 
 
 @scenario(logs_mean_loss=True, averages_metric=True, saves_in_loop=True, steps=24, evaluate_every=3,
@@ -180,14 +200,14 @@ def the_latest_mean_waits_for_nobody(job):
 
 @scenario(**WITHOUT_STOPS, steps=100, step_seconds=(0.1, 0.3, 0.1))
 def a_straggler_is_named_once_although_all_wait_for_it(job):
-    (warning,) = (message for message in job.messages if "is a straggler" in message)
-    assert warning.startswith("learner 1 "), warning
+    ((name, *_),) = warnings(job, "straggler")
+    (slow,) = (script.membership for script in job.scripts if script.membership.place == 1)
+    assert str(slow.network.address) in name, name
 
 
 @scenario(**WITHOUT_STOPS, steps=120, step_seconds=(0.1, 0.1, 1), keywords=ASYNCHRONOUS)
 def a_learner_with_few_of_the_batches_is_named_once(job):
-    (warning,) = (message for message in job.messages if "of the batches instead of 33 %" in message)
-    assert warning.startswith("learner 2 "), warning
+    assert [place for place, *_ in warnings(job, "few batches")] == [2]
 
 
 @scenario(
@@ -287,7 +307,98 @@ def a_newcomer_with_old_weights_catches_up(job):
 def a_learner_that_has_evaluated_for_long_sets_nobody_back(job):
     for script in job.scripts:
         assert all(step.after.model.training > step.before.model.training - 3 for step in script.steps)
-    assert any(handover.has_weights and handover.state.step > 45 for handover in job.history.handovers)
+    assert any(handover.has_weights and handover.state.step >= 45 for handover in job.history.handovers)
+
+
+DIVERGENCE = fault("divergence", "batch", count=17, victim="same")
+
+
+@scenario(DIVERGENCE, fault("kill", "divergence", victim="other"), **PAIR, steps=18)
+def a_replacement_does_not_copy_the_only_survivor_if_that_has_diverged(job):
+    assert restarts(job) == 2 and runs(job) == 2
+
+
+@scenario(KILL, fault("divergence", "handover", victim="same"), **WITHOUT_STOPS, **PAIR)
+def a_donor_that_diverges_hands_nothing_over(job):
+    assert len(job.strikes) == 2 and not any(each.state.model.has_diverged for each in job.history.handovers)
+
+
+@scenario(replace(DIVERGENCE, kind="explosion"), **WITHOUT_STOPS)
+def a_learner_whose_weights_explode_copies_another(job):
+    assert sorted(joins(job, script) for script in job.scripts) == [1, 1, 2]
+
+
+@scenario(replace(DIVERGENCE, count=24), fault("kill", "divergence", victim="other"), **PAIR, saves_in_loop=True)
+def a_diverged_learner_that_is_alone_in_the_last_mean_does_not_write(job):
+    assert repeats_last_steps(job)
+
+
+@scenario(KILL, **WITHOUT_STOPS, steps=6, agrees_before_training=True)
+def a_replacement_gets_what_the_others_have_agreed_on_before_training(job):
+    assert [(script.config, script.early_mean) for script in job.scripts] == [("of place 0", 1)] * 4
+
+
+@scenario(fault("empty host", "batch", count=68, victim=0, delay=0.01),
+          fault("power failure", "batch", count=68, victim=1, delay=0.01, seconds=3), **PAIR, has_shared_disk=False,
+          min_learners=1, steps=40, checkpoint_every=30, evaluate_every=40)  # fmt: skip
+def all_resume_from_a_checkpoint_that_comes_late(job):
+    early, late = job.scripts[2:]
+    assert (early.entry.step, late.entry.step) == (0, 30) and len(early.steps) < 20
+
+
+FAST_PAIR = PAIR | WITHOUT_STOPS | {"steps": 64, "step_seconds": (0.05, 0.05), "keywords": ASYNCHRONOUS}
+SUSPENSION = fault("suspension", "batch", count=5, victim="same", seconds=3)
+
+
+@scenario(SUSPENSION, fault("partition", "catch-up", victim="same", seconds=4.6), **FAST_PAIR | {"steps": 100})
+def a_learner_that_is_cut_off_while_it_catches_up_is_not_averaged_with(job):
+    assert runs(job) == 2 and not restarts(job) and has_most_training(job)
+
+
+@scenario(SUSPENSION, fault("kill", "catch-up", victim="other"), **FAST_PAIR)
+def outdated_weights_begin_the_job_again_at_their_own_step_if_no_others_are_left(job):
+    assert runs(job) == 2 and restarts(job) == 1
+    assert final_writers(job)[-1].blocks[-1].inside.model.training >= job.plan.steps
+
+
+@scenario(replace(SUSPENSION, kind="partition"), replace(SUSPENSION, kind="hang", seconds=4.5), **FAST_PAIR)
+def a_learner_that_has_stood_still_in_a_partition_gets_new_weights(job):
+    assert not restarts(job) and has_most_training(job)
+
+
+@scenario(fault("partition", "batch", count=5, victim="other", seconds=4), **FAST_PAIR | {"step_seconds": (0.04, 0.3)})
+def a_learner_that_has_trained_in_a_partition_keeps_its_batches(job):
+    handovers = [each for each in job.history.handovers if each.state.step]
+    assert [(each.keeps_exchanges, each.has_weights) for each in handovers] == [(True, False)]
+
+
+LONG_BLOCK = fault("hang", "block", seconds=5)
+
+
+@scenario(LONG_BLOCK, **FAST_PAIR | {"evaluate_every": 32})
+def an_outdated_learner_keeps_the_mean_of_those_that_wait_for_it(job):
+    (writer,) = final_writers(job)
+    assert [len(block.means[0].inputs) for block in writer.blocks] == [2, 1, 2] and has_most_training(job)
+
+
+LOST_DONOR = fault("kill", "repair", victim="other", delay=0.0005)  # when the learner has seen that it is waited for
+
+
+@scenario(LONG_BLOCK, LOST_DONOR, **FAST_PAIR | {"evaluate_every": 32, "checkpoint_every": 30})
+def an_outdated_learner_whose_step_has_jumped_resumes_from_the_checkpoint(job):
+    assert restarts(job) == 2 and final_writers(job)[-1].entry.step == 30
+
+
+@scenario(LONG_BLOCK, fault("kill", "last mean", count=2, victim="other"), **FAST_PAIR | {"evaluate_every": 32},
+          saves_in_loop=True)  # fmt: skip
+def an_outdated_learner_that_is_alone_in_the_last_mean_does_not_write(job):
+    assert repeats_last_steps(job)
+
+
+@scenario(*(fault("kill", "batch", count=count, victim=1) for count in range(4, 60, 12)), meet=(1,), **WITHOUT_STOPS,
+          steps=30, keywords={"topology": "ring"})  # fmt: skip
+def a_ring_keeps_the_sum_while_its_learners_disagree_on_who_trains(job):
+    assert job.scripts[-1].steps
 
 
 SLOW_LINK = WITHOUT_STOPS | {"bytes_per_second": 1e5, "walking_weights": 2**16}

@@ -108,7 +108,7 @@ class Script:
     def __init__(self, job, disk):
         self._job, self._plan, self.folder, self.process = job, job.plan, disk / "job", current()
         self.fault = self.membership = self.entry = self.diverged_at = self._number = None
-        self.started_at, self.left_loop_at, self.diverges = now(), None, False
+        self.started_at, self.left_loop_at, self.bad_gradient = now(), None, None
         self.steps, self.steps_as_first, self.blocks, self.metrics, self.latest_means = [], [], [], [], []
         self.witness = Witness(self, job.history.given_states)
 
@@ -117,6 +117,10 @@ class Script:
 
     def run(self):
         plan, self.membership = self._plan, dpsgd.init().membership
+        if plan.agrees_before_training:
+            sleep(0.1 * (plan.places - dpsgd.rank()))
+            self.config = self.membership.share_config("" if dpsgd.rank() else "of place 0")
+            self.early_mean = dpsgd.init().mean_of(dpsgd.rank())
         self.model = Model(plan)
         self._wrapped = make_optimizer(self.model, plan.optimizer)
         self._wrapped.register_step_post_hook(self._record_update)
@@ -153,9 +157,10 @@ class Script:
         self._reach("batch")
         sleep(self._job.step_seconds(place) * scheduler.random.uniform(0.8, 1.2))
         self.model.set_gradients()
-        if self.diverges:
-            self.model.weights.grad.fill_(math.nan)
-            self.diverges, self.diverged_at = False, now()
+        if self.bad_gradient:
+            self.model.weights.grad.fill_(self.bad_gradient)
+            self.bad_gradient, self.diverged_at = None, now()
+            self._job.reach("divergence")
         self._step(samples)
         self._scheduler.step()
         self.witness.step = optimizer.steps_taken

@@ -46,6 +46,11 @@ def test_scenarios(loaded_python):
     assert_all_hold(loaded_python, SCENARIOS)
 
 
+@pytest.mark.slow
+def test_no_scenario_depends_on_the_order_of_the_threads(loaded_python):
+    simulate(loaded_python, [*SCENARIOS, "--schedule", 1])
+
+
 def test_every_invariant_finds_a_planted_bug(loaded_python):
     lines = simulate(loaded_python, BUGS, status=1)
     for name, bug in BUGS.items():

@@ -9,7 +9,7 @@ import itertools
 import json
 import random
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from functools import partial
 from types import SimpleNamespace
 
@@ -19,6 +19,7 @@ from horovod_dpsgd.gossip.async_pairs import elastic_pairs, pair_coding, pair_pr
 from horovod_dpsgd.gossip.codecs.codec import CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.count import BatchCount
+from horovod_dpsgd.job.elastic.health import Health
 from horovod_dpsgd.job.elastic.learners import Leader
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
@@ -84,6 +85,7 @@ class Wire:
 
 class SimulatedNetwork:
     training, best_run_id, next_run_id = Network.training, Network.best_run_id, 0
+    furthest_step, _lost_steps = Network.furthest_step, Counter()
     has_reunited = was_suspended = False
 
     def __init__(self, job, status):
@@ -144,7 +146,7 @@ class Learner:
             make_codec = partial(ModuloCodec, parameters, 2 if compression == "auto" else compression, topology, [0])
             make_codec = partial(make_codec, has_bounded_updates=self.job.has_bounded_updates)
         coding = pair_coding.PairCoding(parameters, make_codec, compression == "auto", topology, self.place)
-        learners = learner_of_one_rank(self.network, self.count, SimpleNamespace(check=lambda _: True))
+        learners = learner_of_one_rank(self.network, self.count, Health(self.network))
         self.exchange = elastic_pairs.ElasticPairs(learners, parameters, coding, topology)
         self.exchange._weights._lock = threading.RLock()  # here a single thread does everything
 

@@ -127,7 +127,10 @@ class ElasticPairs:
         """Call it when the learner has got the job's current weights."""
         if self._links:
             self._links.begin_absence()
-            self.learners.membership.network.announce(missed_steps=0)
+
+    def judge_absence(self) -> None:
+        """See `PairLinks.judge_absence`. Only the leader calls it."""
+        cast(PairLinks, self._links).judge_absence()
 
     def begin(self, partner: int | None) -> None:
         """Set the partner whom this learner asks at the end of this step, or None."""
@@ -148,13 +151,13 @@ class ElasticPairs:
 
     def _publish(self, membership: Membership, surveys: list[Survey]) -> tuple[bool, int, list[Header]]:
         """Return whether the weights may be sent, the next step, and the codings that it prepares."""
-        is_healthy, links = membership.health.check(Survey.of_all(surveys)), cast(PairLinks, self._links)
+        is_good, links = membership.health.check(Survey.of_all(surveys)), cast(PairLinks, self._links)
         self.coding.note_step()
         if (number := self._topology.exchange(self.step)) is not None:
             self.coding.round = number
         links.next_step = max(self.step + 1, links.next_step)
-        links.publish(is_healthy, None if number is None else self._partner)
-        return is_healthy, links.next_step, self.coding.upcoming(links.next_step)
+        links.publish(is_good, None if number is None else self._partner)
+        return is_good, links.next_step, self.coding.upcoming(links.next_step)
 
     def settle(self) -> None:
         """Finish the exchanges of all learners that make this call, and add them to the model's weights. Collective.
@@ -203,7 +206,7 @@ class PairLinks(PairProtocol[Process]):
     ) -> None:
         super().__init__(parameters, coding)
         self._network, self._count, self._topology = membership.network, membership.count, topology
-        self._encode_all, self._lock = encode, threading.RLock()
+        self._health, self._encode_all, self._lock = membership.health, encode, threading.RLock()
         self._peers: dict[Process, Peer] = {}
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
@@ -223,24 +226,27 @@ class PairLinks(PairProtocol[Process]):
 
     def begin_absence(self) -> None:
         """Note that the weights are up to date, but do not follow the others' from now on."""
-        self._absent_since = time.monotonic(), self._job_step()
+        self._absent_since = time.monotonic(), self._network.furthest_step()
+
+    def judge_absence(self) -> None:
+        """Mark the weights as outdated if the job has gone so far without them that they would set it back."""
+        if self._absent_since:
+            since, step = self._absent_since
+            missed = self._network.furthest_step() - step
+            if missed > self._network.tolerances.absence and time.monotonic() > since + SHORTEST_ABSENCE:
+                self._health.note_outdated(step)
 
     def resume(self) -> None:
-        """Answer partners again, unless the job has gone so far without this learner that it would be set back."""
-        if self._absent_since and self._is_published:
-            (since, step), self._absent_since = self._absent_since, None
-            missed = self._job_step() - step
-            if missed > self._network.tolerances.absence and time.monotonic() > since + SHORTEST_ABSENCE:
-                self._network.announce(missed_steps=self._network.status.missed_steps + missed)
+        """End an absence, and answer partners again if the weights are still good."""
+        if self._is_published:
+            self.judge_absence()
+            self._absent_since = None
         self._is_paused = False
 
-    def _job_step(self) -> int:
-        return max([self._network.status.step, *(peer.status.step for peer in self._network.training().values())])
-
-    def publish(self, is_healthy: bool, partner: int | None) -> None:
+    def publish(self, is_good: bool, partner: int | None) -> None:
         """Let partners have the updated weights, and ask one. The next step need not wait for that."""
         self._is_paused |= not self._is_published  # until `resume` has judged the absence
-        self._is_published = is_healthy
+        self._is_published = is_good
         self.resume()
         if partner is not None:
             self._due_partner = partner
@@ -294,7 +300,7 @@ class PairLinks(PairProtocol[Process]):
     def _may_give(self) -> bool:
         """Return False if the weights may be outdated or broken."""
         is_training = self._network.status.stage == Stage.TRAINING and not self._network.has_reunited
-        return is_training and self._is_published and not self._is_paused and not self._network.status.missed_steps
+        return is_training and self._is_published and not self._is_paused and self._network.status.has_good_weights
 
     def _wait_for_answers(self) -> None:
         late: list[Peer] = []

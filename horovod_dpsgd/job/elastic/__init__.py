@@ -20,7 +20,7 @@ swap         send a tensor to some learners, and get theirs unless they die
 writer       who is the first learner, and whether it has written the result
 mean         the mean over all training learners, even if some die meanwhile
 state        a state dict as a message
-health       detect weights that are not finite, or have exploded
+health       whether a learner's weights are good, outdated or diverged
 count        the step of an asynchronous job, from the batches of all learners
 lifecycle    the quorum, and the end of the job
 membership   take a place; start a job, or fetch the state of a running one

@@ -1,4 +1,12 @@
-"""Detect that this learner's weights are not finite or have exploded, before they reach a partner.
+"""The state of this learner's weights. Only `Health` changes it.
+
+    GOOD ---------------- note_outdated(): the job has gone far without them ----> OUTDATED
+    GOOD or OUTDATED ---- check(): they are not finite, or have exploded --------> DIVERGED
+    any state ----------- accept(): they are the best that the job has ----------> GOOD, or ALL_DIVERGED with NaNs
+
+Weights that are not good reach no partner, new learner, mean or checkpoint, and neither time nor training makes them
+good. A learner accepts the weights that it starts with, a copy of good ones, or their mean. If nobody has good
+weights, `Membership.fall_back` decides whether it may accept its own.
 
 Each learner checks what it sends, so that one check serves every kind of exchange and the mean. Weights that jump may
 be valid, as in a regression on unscaled targets. So a learner whose weights have jumped asks the others how large
@@ -20,7 +28,7 @@ from torch import Tensor
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.malformed import field
 from horovod_dpsgd.job.elastic.network import Network
-from horovod_dpsgd.job.elastic.peer import Peer
+from horovod_dpsgd.job.elastic.peer import Peer, WeightState
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
@@ -81,12 +89,15 @@ def survey(tensors: Iterable[Tensor]) -> Survey:
 
 
 class Health:
-    """Judges whether this learner's weights may be sent. A false `Status.is_healthy` stays so until `accept`."""
+    """Makes the transitions of `Status.weights`.
+
+    outdated_since: the last step of the job that outdated weights have followed.
+    """
 
     def __init__(self, network: Network) -> None:
         self._network = network
         self._weights = self._buffers = Survey(math.inf)
-        self._has_warned = False
+        self.outdated_since, self._has_warned = 0, False
         self._checked_at, self._largest = [-1, 0], 0.0  # of the last check, whose result other learners may ask for
         self._questions: dict[Peer, list[int]] = {}  # the check that each of them waits for
         self._answers: dict[Peer, float] = {}
@@ -95,13 +106,21 @@ class Health:
     def accept(self, weights: Survey, buffers: Survey) -> None:
         """Accept these values as normal, including infinities such as a mask's. NaN weights are never accepted."""
         self._weights, self._buffers = weights, buffers
-        if self._network.status.is_healthy == bool(self._weights.nan):
-            self._network.announce(is_healthy=not self._weights.nan)
+        self._change_to(WeightState.ALL_DIVERGED if weights.nan else WeightState.GOOD)
+
+    def note_outdated(self, since: int) -> None:
+        if self._network.status.has_good_weights:
+            self.outdated_since = since
+            self._change_to(WeightState.OUTDATED)
+
+    def _change_to(self, state: WeightState) -> None:
+        if state != self._network.status.weights:
+            self._network.announce(weights=state)
 
     def check(self, now: Survey, buffers: Survey | None = None) -> bool:
         """Return whether the weights may be sent. buffers: are given for a mean, which precedes the step's exchange."""
         status, usual = self._network.status, max(self._weights.largest, 1)
-        if not status.is_healthy:
+        if status.has_diverged:
             return False
         is_finite = now.is_as_finite_as(self._weights) and (buffers or Survey()).is_as_finite_as(self._buffers)
         if is_finite:
@@ -113,7 +132,7 @@ class Health:
                     usual = max(self._largest_of_others(), usual)
         if is_finite and now.largest <= JUMP * usual:
             self._weights = now._replace(largest=min(now.largest, 2 * usual))  # or an explosion could pass step by step
-            return True
+            return status.has_good_weights
         if not self._has_warned:
             self._has_warned = True
             log.warning(
@@ -121,7 +140,7 @@ class Health:
                 "healthy learner if there is one",
                 status.place, status.step, f"have jumped to {now.largest:.2g}" if is_finite else "are not finite",
             )  # fmt: skip
-        self._network.announce(is_healthy=False)
+        self._change_to(WeightState.DIVERGED)
         return False
 
     def _largest_of_others(self) -> float:
@@ -132,7 +151,7 @@ class Health:
             peer.post_urgent({"tag": [LARGEST], "at": self._checked_at})
 
         def healthy() -> list[Peer]:
-            return [peer for peer in asked if peer.trains and peer.status.is_healthy]
+            return [peer for peer in asked if peer.trains and peer.status.has_good_weights]
 
         network.changed.wait_for(lambda: self._answers.keys() >= set(healthy()), network.options.silence)
         return statistics.median_high([self._answers.get(peer, 0.0) for peer in healthy()] or [self._largest])

@@ -159,11 +159,12 @@ class ElasticLearners(Learners):
             return torch.tensor(membership.early_mean(flatten().tolist()), dtype=dtype, device="cpu")
         sizes = [t.numel() for t in tensors]
         sizes = sizes if is_coded and coded_mean.is_worthwhile(sum(sizes), dtype) else []
-        counts = status.is_healthy and not (is_of_model and status.missed_steps)
+        counts = status.has_good_weights if is_of_model else not status.has_diverged
         follows = None if is_of_model else membership.averaged_with
         has_fast_links = is_coded == "auto" and membership.probes.outrun_codes(sum(sizes), dtype)
         result = mean(membership.network, flatten, counts, sizes, follows, has_fast_links)
-        if not result.places:  # nobody is healthy, so there is nobody to protect
+        if not result.places:  # no member has good weights, so there is nobody to protect
+            membership.lifecycle.has_good_mean &= not is_of_model
             result = mean(membership.network, flatten, True, sizes, follows)
         if self.leader.ranks.size > 1:  # all ranks wait here, unlike in the `is_first` that follows
             membership.lifecycle.wait_for_quorum()

@@ -47,6 +47,7 @@ class Lifecycle:
 
     writer: follows who is first. This class withholds that role from a learner that is cut off or left over.
     signals: those that the script defers until its next checkpoint.
+    has_good_mean: whether the script has got a mean of good weights since its last step.
     """
 
     def __init__(self, network: Network) -> None:
@@ -55,7 +56,7 @@ class Lifecycle:
         self.signals: DeferredSignals | None = None
         self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
         self._exit_status: Any = None  # that the script has passed to `sys.exit`
-        self._is_aborted = self._has_state = False
+        self.has_good_mean = self._is_aborted = self._has_state = False
 
     def watch_exit(self) -> None:
         """Record the status that the script passes to `sys.exit`.
@@ -88,13 +89,14 @@ class Lifecycle:
             self._has_state = True
             self._record.set(records.HAS_STATE)
         self._exit_status = None  # the script has caught its SystemExit
+        self.has_good_mean = False
         self.writer.note_step(training)
-        self.writer.decide(may_write=not self._has_first_finished())
+        self.writer.decide(self._has_result())
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
         self._exit_status = None
         self.writer.note_mean(members, is_of_weights)
-        self.writer.decide(may_write=not self._has_first_finished())
+        self.writer.decide(self._has_result())
 
     def _note_other_hosts(self, training: dict[int, Peer]) -> None:
         """If the job could end on other hosts, record whom the launcher can ask, and the size of the job."""
@@ -121,7 +123,7 @@ class Lifecycle:
         may_write = not (self._is_aborted or self.better_run_id()) and (may_wait or self._has_quorum())
         if may_write:
             self.check()
-        is_first = self.writer.decide(may_write and not self._has_first_finished())
+        is_first = self.writer.decide(may_write and self._has_result())
         self.writer.note_read(is_first)
         return is_first
 
@@ -138,8 +140,20 @@ class Lifecycle:
     def _finished(self) -> list[Peer]:
         return [peer for peer in self._known.values() if peer.status.stage >= Stage.FINISHED]
 
-    def _has_first_finished(self) -> bool:
+    def has_first_finished(self) -> bool:
         return any(peer.status.is_first for peer in self._finished())
+
+    def _has_result(self) -> bool:
+        """Return whether this learner's model may stand for the job's."""
+        is_fit = self._network.status.has_good_weights or self.has_good_mean or self.have_all_diverged()
+        return is_fit and not self.has_first_finished()
+
+    def have_all_diverged(self) -> bool:
+        """Lost learners count until they are replaced: if one had not diverged, the job need not."""
+        with self._network.changed:
+            training = {peer.status.place: peer for peer in self._network.peers.values() if peer.trains}
+        others = (self._known | training).values()
+        return self._network.status.has_diverged and all(peer.status.has_diverged for peer in others)
 
     # Whether to keep training
 
@@ -175,14 +189,9 @@ class Lifecycle:
         if number := self.signals and self.signals.ending():
             self._abort("it is told to end, and cannot save a checkpoint now", 128 + number)
 
-    def exit_if_beyond_repair(self) -> None:
-        """Exit if this learner has diverged, and all others were healthy but are lost. Call it after a failed fetch.
-
-        The job then resumes from its checkpoint. Otherwise the replacements would copy the diverged weights.
-        """
-        others = self._known.values()
-        if others and not self._network.status.is_healthy and all(p.is_lost and p.status.is_healthy for p in others):
-            self._abort("it has diverged and the healthy learners are lost, so the job has to resume", RESTART)
+    def exit_to_resume(self) -> NoReturn:
+        problem = "have diverged" if self._network.status.has_diverged else "are outdated"
+        self._abort(f"its weights {problem} and nobody can give it good ones, so it resumes from a checkpoint", RESTART)
 
     def exit_if_job_failed(self) -> None:
         if self._has_job_failed():

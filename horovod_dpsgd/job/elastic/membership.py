@@ -23,7 +23,7 @@ from horovod_dpsgd.job.elastic.lifecycle import LeftOver, Lifecycle
 from horovod_dpsgd.job.elastic.link import Message
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import CUT_OFF, Address, Options
-from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status, WeightState
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.job.elastic.timeouts import DISCOVERY_SECONDS, REUNION
@@ -33,6 +33,10 @@ log = logging.getLogger(__name__)
 
 REQUEST, REPLY = ("request",), ("reply",)  # tags
 EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carries them, for later learners
+
+
+class PlaceTaken(MachineError):
+    """Another learner has a better claim to this one's place."""
 
 
 class Membership:
@@ -82,7 +86,7 @@ class Membership:
         return place
 
     def check_place(self) -> None:
-        """Raise MachineError if this learner must give up its place, which looked free during a partition.
+        """Raise PlaceTaken if this learner must give up its place, which looked free during a partition.
 
         A learner that has the job's state keeps its place against one that has none. Otherwise the older one does.
         """
@@ -94,9 +98,9 @@ class Membership:
         for other in (other for other in self._others() if other.place == own.place):
             if own.run_id and other.run_id not in (0, own.run_id):
                 if self.lifecycle.better_run_id() == other.run_id:
-                    raise MachineError(f"a learner with more training has place {own.place}, too: start this one again")
+                    raise PlaceTaken(f"a learner with more training has place {own.place}, too: start this one again")
             elif claim(other) < claim(own):
-                raise MachineError(f"another learner has place {own.place}, too: start this one again")
+                raise PlaceTaken(f"another learner has place {own.place}, too: start this one again")
 
     def _others(self) -> list[Status]:
         with self.network.changed:
@@ -249,6 +253,8 @@ class Membership:
         return None
 
     def _why_not_fetch(self) -> str | None:
+        if not self.donors():
+            return "no learner has good weights"
         parent = self._parent()
         return f"{parent} gets the state first" if parent and not parent.trains else None
 
@@ -279,7 +285,7 @@ class Membership:
     def begin_job(self, step: int) -> None:
         """Train from this learner's own state. The others fetch it."""
         self.count.restart(step)
-        self.network.note(missed_steps=0, generation=self.network.status.generation or 1)
+        self.network.note(generation=self.network.status.generation or 1)
         self._train_from(step)
 
     def wait_for_request(self) -> bool:
@@ -297,10 +303,30 @@ class Membership:
         self.network.note(resumed=step, generation=self._generation())
         self.begin_job(step)
 
+    def fall_back(self) -> bool:
+        """Return whether this learner is to accept its bad weights, because nobody can give it good ones.
+
+        If all have diverged, that is the job's result. Outdated weights are as good as a checkpoint of their own step,
+        so they begin a new run there, which is never averaged with the old one. In any other case this learner exits.
+        """
+        network, lifecycle = self.network, self.lifecycle
+        with network.changed:
+            own = network.status
+            if own.has_good_weights or self.wait_for_donors() or lifecycle.has_first_finished():
+                return False
+            if lifecycle.have_all_diverged():
+                return True
+            if own.has_diverged or own.step > self.health.outdated_since + network.tolerances.absence:
+                lifecycle.exit_to_resume()
+            log.warning("learner %d finds no newer weights, and begins the job again at step %d", self.place, own.step)
+            network.note(run_id=time.time_ns(), resumed=0)
+            self.begin_job(own.step)
+            return True
+
     def _resumed(self) -> int:
         return max((peer.status.resumed for peer in self.network.training().values()), default=0)
 
-    def is_outdated(self) -> bool:
+    def is_superseded(self) -> bool:
         """Return whether another learner has resumed from a checkpoint that is ahead of this one."""
         return self._resumed() > self.network.status.step
 
@@ -346,14 +372,17 @@ class Membership:
             steps = sorted(status.step for status in related if status.stage >= Stage.JOINING)
             return steps[len(steps) // 2] > network.status.step + lag
 
+    def _is_donor(self, peer: Peer) -> bool:
+        """A new learner also joins a job that has diverged as a whole, which may need it for its quorum."""
+        is_job_state = peer.status.weights == WeightState.ALL_DIVERGED and self.network.status.stage == Stage.READY
+        return peer.status.has_good_weights or is_job_state
+
     def donors(self) -> list[Peer]:
-        """Return the learners to fetch a state from, the best first: healthy ones at the job's step."""
-        if not (peers := sorted(self.network.training().values(), key=lambda peer: peer.status.step)):
+        """Return the learners to fetch a state from, the best first: those at the job's step."""
+        peers = sorted(filter(self._is_donor, self.network.training().values()), key=lambda peer: peer.status.step)
+        if not peers:
             return []
         peers = [peer for peer in peers if peer.status.step >= self._resumed()] or peers
-        peers = [peer for peer in peers if peer.status.is_healthy] or peers
-        fewest = min(peer.status.missed_steps for peer in peers)
-        peers = [peer for peer in peers if peer.status.missed_steps <= fewest] or peers
         median, parent = peers[len(peers) // 2], self._parent()
         best = parent if parent and parent in peers and parent.status.step == median.status.step else median
         # A straggler would answer late
@@ -364,12 +393,12 @@ class Membership:
     def wait_for_donors(self) -> list[Peer]:
         """Like `donors`, but if the last of them was just lost, first give it the time to reconnect.
 
-        Otherwise a connection reset would look like the job's death, and this learner would keep outdated weights.
+        Otherwise a connection reset would look like the job's death.
         """
         if donors := self.donors():
             return donors
         network = self.network
-        network.wait_for(lambda: network.training() or not network.may_reconnect(), lambda: "a learner may reconnect")
+        network.wait_for(lambda: self.donors() or not network.may_reconnect(), lambda: "a learner may reconnect")
         return self.donors()
 
     def would_arrive(self, nbytes: int, steps: int) -> bool:
@@ -377,7 +406,7 @@ class Membership:
         return self.probes.would_arrive(nbytes, self.donors()[:1], steps)
 
     def fetch(self, part: str, most: int = 1, **details: Any) -> list[Any]:
-        """Return the replies of at `most` so many `donors`; none if nobody trains, or they wait for this learner.
+        """Return the replies of at `most` so many `donors`; none if there are none, or they wait for this learner.
 
         details: more entries of the request. Raises ModelError if the job has a state that cannot be sent.
         """
@@ -389,7 +418,6 @@ class Membership:
                 return [unpack(Message(reply.header["state"], reply.payload)) for reply in replies]
         if self.network.status.stage != Stage.TRAINING:
             self._exit_if_ended()
-            self.lifecycle.exit_if_beyond_repair()
         return []
 
     def _is_awaited_by(self, peer: Peer) -> bool:
@@ -406,7 +434,8 @@ class Membership:
             self.lifecycle.exit_if_signaled()
             # If this learner has taken the donor's place, the donor waits for a quorum forever and never replies
             self.check_place()
-            return not late() or any(not peer.trains or self._is_awaited_by(peer) for peer in late())
+            donors = list(filter(self._is_donor, network.training().values()))
+            return not late() or any(peer not in donors or self._is_awaited_by(peer) for peer in late())
 
         with network.changed, network.downloading("the job's state", peers):
             for index, peer in enumerate(peers):

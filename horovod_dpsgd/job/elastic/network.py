@@ -7,7 +7,7 @@ import math
 import os
 import secrets
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -44,7 +44,7 @@ class Network(Discovery):
 
     has_reunited: whether a link to a learner that trains was made while this one trained.
     was_suspended: whether this process was paused for so long that others may have dropped it.
-    suspended_at: its step when that last happened.
+    suspended_at: its step when that last happened. parted_at: its step when it last lost a learner that had trained.
     saving_what: which checkpoint this learner's means are for; empty if they are the script's.
     handlers: by a tag's first element, a function that gets such messages instead of the peer's inbox. It runs on the
         network's thread with `changed` held, so it may post an answer but must not wait. It reads the header with
@@ -57,7 +57,7 @@ class Network(Discovery):
     def __init__(self, options: Options) -> None:
         super().__init__(options)
         self.has_reunited = self.was_suspended = False
-        self.saving_what = ""
+        self.saving_what, self.parted_at = "", 0
         self._awake_at, self.suspended_at = time.clock_gettime(time.CLOCK_BOOTTIME), -math.inf
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
@@ -72,6 +72,7 @@ class Network(Discovery):
         self._download: DownloadMonitor | None = None
         self._launchers = set[Handshake]()  # see `_report_end`
         self._lost_at = -math.inf  # when the link to a learner that had trained last broke
+        self._lost_steps: Counter[int] = Counter()  # by run ID, the highest step of such a learner
         background.loop().call_soon_threadsafe(self._start)
 
     def training(self) -> dict[int, Peer]:
@@ -87,9 +88,14 @@ class Network(Discovery):
         with self.changed:
             statuses = [peer.status for peer in self.peers.values() if peer.trains]
             if self.status.run_id:
-                statuses.append(self.status)
+                statuses = [self.status, *(status for status in statuses if status.has_good_weights)]
         most = max((status.trained for status in statuses), default=0)
         return min((status.run_id for status in statuses if status.trained + margin >= most), default=0)
+
+    def furthest_step(self) -> int:
+        """Return the highest step that this run is known to have reached, also on learners that are lost since."""
+        steps = [peer.status.step for peer in self.training().values()]
+        return max(self.status.step, self._lost_steps[self.status.run_id], *steps)
 
     def may_reconnect(self) -> bool:
         """Return whether a learner was lost so recently that its connections may only have been reset."""
@@ -148,7 +154,7 @@ class Network(Discovery):
                 if 0 < timeout <= waited:
                     raise StallError(f"{describe()}; gave up after {waited:.0f} s")
                 if waited >= next_warning:
-                    log.warning("%s; waiting for %.0f s", describe(), waited)
+                    log.warning("%s; waiting for %.0f s", describe(), waited, extra={"event": "waiting"})
                     next_warning *= 2
                 self.note(waited=waited)
                 self.changed.wait(HEARTBEAT)
@@ -342,7 +348,7 @@ class Network(Discovery):
             reason, status = f"others have trained {idle:.0f} s without it", 1
         else:
             return
-        log.error("learner %d ends: %s (stall_timeout)", own.place, reason)
+        log.error("learner %d ends: %s (stall_timeout)", own.place, reason, extra={"event": "hung"})
         os._exit(status)
 
     def _finished_ahead(self) -> list[Status]:
@@ -374,7 +380,8 @@ class Network(Discovery):
             await peer.close()
             with self.changed:
                 if peer.status.stage in (Stage.TRAINING, Stage.FINISHED):
-                    self._lost_at = time.monotonic()
+                    self._lost_at, self.parted_at = time.monotonic(), self.status.step
+                    self._lost_steps |= Counter({peer.status.run_id: peer.status.step})
                 peer.is_lost = True
                 self._remember_hosts([self._rendezvous_of(peer.address)])
                 if self.peers.get(peer.address) is peer:

@@ -28,6 +28,15 @@ class Stage(IntEnum):
     ENDED = 5  # the others disconnect
 
 
+class WeightState(IntEnum):
+    """Whether others may use a learner's weights. `health` has the transitions."""
+
+    GOOD = 0
+    OUTDATED = 1  # the job has gone far without them
+    DIVERGED = 2  # they are not finite, or have exploded
+    ALL_DIVERGED = 3  # they have NaNs, and no learner has better ones
+
+
 class JobOutcome(IntEnum):
     """How the job has ended. The first learner decides it, and every learner that hears it passes it on."""
 
@@ -50,7 +59,7 @@ class Status(NamedTuple):
     batches: in an asynchronous job, how many were trained at each place (see `count`).
     link_kbits: in such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
     compute: the median seconds of its steps, without waiting.
-    is_first, is_healthy: see `writer` and `health`. record: the name of its `records.Record`.
+    is_first, weights: see `writer` and `health`. record: the name of its `records.Record`.
     writer_error: the step and a checksum of the last exception in writing. The checksum is 0 after a later success.
     run_id: the time at which its group started training. A partition keeps it.
     trained: the number of batches that its state was trained on, by all learners.
@@ -60,7 +69,6 @@ class Status(NamedTuple):
     save_at: in a synchronous job, the step at which it asks for a checkpoint.
     saves: in an asynchronous job, how many requests for a checkpoint it has made or heard of (see `count`).
     local_saves: the same for requests that every learner save its own state, in any job.
-    missed_steps: not 0 while its weights are outdated: the steps of the job in which they could not follow the others.
     receives: the progress of a long transfer, in words.
     distance: from the partner of its last average, relative to the weights. unaveraged: the seconds since then.
     means: the results of the means before the job began. offer: its numbers for the next of them.
@@ -81,13 +89,12 @@ class Status(NamedTuple):
     speed: float | None = None
     batch_speed: float = 0.0
     is_first: bool = False
-    is_healthy: bool = True
+    weights: int = WeightState.GOOD
     record: str = ""
     resumed: int = 0
     save_at: int = 0
     saves: int = 0
     local_saves: int = 0
-    missed_steps: int = 0
     receives: str | None = None
     distance: float | None = None
     unaveraged: int | None = None
@@ -101,6 +108,14 @@ class Status(NamedTuple):
     outcome: int = JobOutcome.OPEN
     writer_error: Sequence[int] = ()
     config: str | None = None
+
+    @property
+    def has_good_weights(self) -> bool:
+        return self.weights == WeightState.GOOD
+
+    @property
+    def has_diverged(self) -> bool:
+        return self.weights in (WeightState.DIVERGED, WeightState.ALL_DIVERGED)
 
     def as_json(self, before: Status | None = None) -> dict[str, Any]:
         """Return the fields that differ from `before`, or else from their defaults."""

@@ -31,7 +31,7 @@ class Candidate(NamedTuple):
 
     @classmethod
     def of(cls, status: Status) -> "Candidate":
-        return cls(not status.is_healthy, status.generation, status.place or 0, status.step)
+        return cls(status.has_diverged, status.generation, status.place or 0, status.step)
 
 
 def choose_writer(members: Collection[Candidate], absent: Collection[Candidate] = (), quorum: int = 1) -> int | None:

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
 from horovod_dpsgd.job.elastic.membership import Membership
-from horovod_dpsgd.job.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.elastic.peer import Peer, Stage, WeightState
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.script import mean, schedule_free
 from horovod_dpsgd.script.elastic.joining import WHOLE
@@ -25,6 +25,8 @@ WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: others' ba
 
 class AsynchronousRun(ElasticRun):
     """An `ElasticRun` whose step counts the batches of all learners, each of which trains at its own speed."""
+
+    _repair_of_outdated = Repair.REFRESH_WEIGHTS  # its step follows from the batch counts
 
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         super().__init__(participant, everyone)
@@ -96,15 +98,14 @@ class AsynchronousRun(ElasticRun):
         self._exchange.note_current()
 
     def _choose_repair(self, membership: Membership, have_loaded: list[bool]) -> Repair | None:
-        repair, own = super()._choose_repair(membership, have_loaded), membership.network.status
-        if repair or not own.missed_steps:
-            return repair
-        donors = membership.wait_for_donors()
-        if any(peer.status.is_healthy and peer.status.missed_steps < own.missed_steps for peer in donors):
-            return Repair.REFRESH_WEIGHTS
-        log.warning("learner %d trains on with weights that lack %d steps: none are newer", own.place, own.missed_steps)
-        membership.network.announce(missed_steps=0)
-        return None
+        if membership.network.status.stage == Stage.TRAINING:
+            self._exchange.judge_absence()  # before this step jumps to the job's
+        return super()._choose_repair(membership, have_loaded)
+
+    def _keep_own_weights(self) -> None:
+        super()._keep_own_weights()
+        self._exchange.note_current()
+        self._count_batches(0)  # a new run counts from 0
 
     def load_weights(self, state: dict[str, Any]) -> None:
         self._exchange.restart(self._exchange.step)
@@ -115,19 +116,24 @@ class AsynchronousRun(ElasticRun):
     def _averaged(self, others: tuple[mean.Weights, ...]) -> Iterator[None]:
         """An outdated learner gets no weights from others that wait for it here. It keeps their mean instead."""
         with self.everyone.inside("averaged()"):
-            is_outdated = self._leader.call(lambda membership: membership.network.status.missed_steps > 0)
-        keeps_mean = is_outdated and schedule_free.is_training(self.algorithm.optimizer) is None
+            state = self._leader.call(lambda membership: membership.network.status.weights)
+        keeps_mean = state == WeightState.OUTDATED and schedule_free.is_training(self.algorithm.optimizer) is None
         with mean.averaged(self.participant, others, keeps_mean):
-            if keeps_mean and self._membership and self._membership.place not in self._membership.averaged_with:
+            if keeps_mean and self._leader.call(lambda membership: membership.lifecycle.has_good_mean):
+                self._accept_weights()
                 self._exchange.note_current()
             yield
 
     # Joining
 
     def _has_trained_apart(self) -> bool:
-        """Return True after a network partition, and False for a new or a suspended learner."""
-        suspended_at = self._leader.call(lambda membership: membership.network.suspended_at)
-        return self._leader.stage == Stage.TRAINING and self.algorithm.step > suspended_at + self._stale
+        """Return True after a network partition, and False if this learner is new, or has stood still in it."""
+
+        def has_trained(membership: Membership) -> bool:
+            network = membership.network
+            return self.algorithm.step > max(network.suspended_at + self._stale, network.parted_at + 1)
+
+        return self._leader.call(has_trained) and self._leader.stage == Stage.TRAINING
 
     def state_part(self, part: str, is_reduced: bool) -> dict[str, Any]:
         state = super().state_part(part, is_reduced) | {"counted": self._counted}
@@ -172,5 +178,5 @@ class BatchShareCheck:
                     "learner %d has trained on %.0f %% of the batches instead of %.0f %%. If it has its own part of "
                     "the data, the model hardly learns that part. Let every learner draw from all data (with a "
                     "DistributedSampler, shuffle and call set_epoch), or do not pass asynchronous=True",
-                    place, 100 * batches[place] / total, 100 / len(batches),
+                    place, 100 * batches[place] / total, 100 / len(batches), extra={"event": "few batches"},
                 )  # fmt: skip

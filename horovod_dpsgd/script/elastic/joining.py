@@ -2,7 +2,7 @@
 
     STARTING --enter()--> READY --the job begins-------------------------------------> TRAINING
                             '----the job is running--> JOINING --catch_up()----------> TRAINING
-    TRAINING --it is behind or broken, or others have a state with more training--> JOINING
+    TRAINING --it is behind or diverged, or others have a state with more training--> JOINING
 
 A new learner fetches the whole state when its script first reads the step. It then warms up, and in its first `step()`
 it catches up: it fetches the weights again if they have aged, and then the job's progress. Until then it neither
@@ -25,7 +25,7 @@ from torch import Tensor
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.job.elastic.learners import Leader
 from horovod_dpsgd.job.elastic.membership import Membership
-from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.elastic.peer import Stage, WeightState
 from horovod_dpsgd.job.elastic.probes import SMALL
 from horovod_dpsgd.job.elastic.timeouts import CURRENT, STALE
 from horovod_dpsgd.script.elastic import rank_states
@@ -52,6 +52,7 @@ class JoiningRun(Protocol):
     def summary(self) -> State: ...
     def check_layout(self, summary: State) -> None: ...
     def start_from_own(self) -> None: ...
+    def check_weights(self) -> int: ...
     def load_weights(self, state: State) -> None: ...
     def load_part(self, state: State, keeps_exchanges: bool = False) -> None: ...
 
@@ -139,9 +140,13 @@ class Joining:
         job = self._fetch(PROGRESS)
         while needs_state and job and job["step"] < algorithm.step:  # no learner's step may go back
             job = self._fetch(PROGRESS)
+        has_trained_apart &= self._has_good_weights()
         for _ in range(0 if has_trained_apart else MAX_REFRESHES):
-            tolerated = self._current if is_new and keeps_weights else self.stale
-            if not (job and (needs_state or self._is_worth_refreshing(job["step"] - algorithm.step, tolerated))):
+            job_step = job["step"] if job else self._leader.call(lambda membership: membership.network.furthest_step())
+            if self._is_worth_refreshing(job_step - algorithm.step, self.stale):
+                self._leader.call(lambda membership: membership.health.note_outdated(algorithm.step))
+            has_aged = is_new and keeps_weights and self._is_worth_refreshing(job_step - algorithm.step, self._current)
+            if not (job and (needs_state or has_aged or not self._has_good_weights())):
                 break
             self._is_link_slow |= not keeps_weights  # the last weights were stale when they arrived
             state = self._fetch(WHOLE if needs_state else WEIGHTS if self._is_link_slow else self._refresh_part)
@@ -151,13 +156,16 @@ class Joining:
                 keeps_weights = needs_state = False
             del state  # before the next one arrives
             job = self._fetch(PROGRESS)
-        if job and job["step"] >= algorithm.step and not needs_state:
+        if job and job["step"] >= algorithm.step and not needs_state and self._has_good_weights():
             learner.load_part(job, keeps_exchanges=has_trained_apart)
         if self._ranks.is_leader:
             log.warning("learner %d joins the job at step %d", self._leader.place, algorithm.step)
         self._is_link_slow = False
         self._leader.call(lambda membership: membership.begin_step(algorithm.step))
         return keeps_weights
+
+    def _has_good_weights(self) -> bool:
+        return self._leader.call(lambda membership: membership.network.status.has_good_weights)
 
     def _is_worth_refreshing(self, missed_steps: int, tolerated: int) -> bool:
         return missed_steps > tolerated and self._leader.call(lambda _: time.monotonic() > self._refresh_after)
@@ -228,6 +236,8 @@ class Joining:
 
         for request in self._leader.call(requests):
             self._algorithm.take_averages()
+            if self._learner.check_weights() in (WeightState.OUTDATED, WeightState.DIVERGED):
+                return  # the others see that in its status, and ask another learner
             wishes = rank_states.own(copy.deepcopy(request["of_ranks"]), self._ranks)["wishes"]
             state = self._learner.state_part(request["part"], request["is_reduced"])
             state, codes = answer(state, wishes, request["donor"], request["donors"])

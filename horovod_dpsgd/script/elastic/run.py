@@ -29,7 +29,7 @@ from horovod_dpsgd.job.elastic.learners import ElasticLearners, refuse
 from horovod_dpsgd.job.elastic.mean import traffic
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
-from horovod_dpsgd.job.elastic.peer import Stage
+from horovod_dpsgd.job.elastic.peer import Stage, WeightState
 from horovod_dpsgd.job.elastic.records import HAS_TRAINED
 from horovod_dpsgd.job.elastic.state import check_packable
 from horovod_dpsgd.job.elastic.timeouts import ALLOWANCE, Tolerances
@@ -60,7 +60,7 @@ RELEASE_EVERY = 64  # steps between two releases of the host memory that handove
 class Repair(Enum):
     """What a learner has to do before a step."""
 
-    ACCEPT_WEIGHTS = auto()  # they are broken, but no learner has better ones
+    FALL_BACK = auto()  # it has diverged, and no learner has good weights
     FETCH_STATE = auto()
     CATCH_UP = auto()
     REFRESH_WEIGHTS = auto()
@@ -74,6 +74,7 @@ class ElasticRun(Run):
 
     algorithm: Decentralized
     exists = False
+    _repair_of_outdated = Repair.CATCH_UP
 
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         super().__init__(participant, everyone)
@@ -108,7 +109,9 @@ class ElasticRun(Run):
     def averaged(self, *others: mean.Weights) -> Iterator[None]:
         self._enter()
         with self.everyone.inside("averaged()"):
-            self._judge_health(lambda membership: membership.health.check)
+            self.check_weights()
+        if self._membership:
+            self._membership.lifecycle.has_good_mean = True  # until one of the block's means has no good member
         start = time.monotonic()
         with self._averaged(others), self.busy():
             self._mean_seconds = time.monotonic() - start
@@ -172,9 +175,7 @@ class ElasticRun(Run):
         return self._leader.options.min_learners
 
     def can_save(self) -> bool:
-        self._judge_health(lambda membership: membership.health.check)
-        status = self._leader.call(lambda membership: membership.network.status)
-        return status.stage == Stage.TRAINING and status.is_healthy and not status.missed_steps
+        return self.check_weights() == WeightState.GOOD and self._leader.stage == Stage.TRAINING
 
     def saving(self, is_final: bool = False) -> AbstractContextManager[None]:
         return self._membership.network.saving(is_final) if self._membership else nullcontext()
@@ -274,14 +275,14 @@ class ElasticRun(Run):
         taken, self._weights_taken = self._weights_taken, None
         has_loaded = taken is not None and taken != checksum(self.algorithm.parameters.parameters)
         repair = self._leader.gather(has_loaded, self._choose_repair)
-        if repair is Repair.ACCEPT_WEIGHTS:
-            self._accept_weights()
-        elif repair is Repair.REFRESH_WEIGHTS:
+        if repair is Repair.REFRESH_WEIGHTS:
             keeps_weights &= self._joining.refresh()
-        elif repair:
+        elif repair in (Repair.FETCH_STATE, Repair.CATCH_UP):
             needs_state = repair is Repair.FETCH_STATE
             keeps_weights &= self._joining.catch_up(needs_state, not needs_state and self._has_trained_apart())
             self._has_jumped = True  # it is too late for a checkpoint at this step
+        if repair and self._leader.call(Membership.fall_back):
+            self._keep_own_weights()
         return keeps_weights
 
     def _choose_repair(self, membership: Membership, have_loaded: list[bool]) -> Repair | None:
@@ -290,11 +291,18 @@ class ElasticRun(Run):
         membership.lifecycle.check()
         if membership.follow_better_run():
             return Repair.FETCH_STATE
-        if not (network.status.is_healthy or any(peer.status.is_healthy for peer in network.training().values())):
-            return Repair.ACCEPT_WEIGHTS
-        if any(have_loaded) or not network.status.is_healthy or membership.is_outdated():
+        if network.status.has_diverged:
+            return Repair.FETCH_STATE if membership.wait_for_donors() else Repair.FALL_BACK
+        if any(have_loaded) or membership.is_superseded():
+            membership.health.note_outdated(self.algorithm.step)
             return Repair.FETCH_STATE
-        return Repair.CATCH_UP if network.status.stage == Stage.JOINING or membership.is_behind(self._lag) else None
+        if network.status.stage == Stage.JOINING or membership.is_behind(self._lag):
+            return Repair.CATCH_UP
+        return None if network.status.has_good_weights else self._repair_of_outdated
+
+    def _keep_own_weights(self) -> None:
+        """Call it when `Membership.fall_back` has allowed that."""
+        self._accept_weights()
 
     def begin_step(self) -> None:
         super().begin_step()
@@ -325,6 +333,11 @@ class ElasticRun(Run):
             method(membership)(weights, buffers)
 
         self._leader.gather(own, judge)
+
+    def check_weights(self) -> int:
+        """Return the `WeightState` of this learner. Call it before its weights are used outside an exchange."""
+        self._judge_health(lambda membership: membership.health.check)
+        return self._leader.call(lambda membership: membership.network.status.weights)
 
     def _accept_weights(self) -> None:
         self._judge_health(lambda membership: membership.health.accept)

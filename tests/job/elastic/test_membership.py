@@ -19,7 +19,7 @@ from horovod_dpsgd.job.elastic.health import Health, Survey, survey
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.mean import mean
 from horovod_dpsgd.job.elastic.membership import Membership
-from horovod_dpsgd.job.elastic.peer import JobOutcome, Stage
+from horovod_dpsgd.job.elastic.peer import JobOutcome, Stage, WeightState
 from horovod_dpsgd.job.elastic.timeouts import Tolerances
 from horovod_dpsgd.job.signals import DeferredSignals
 
@@ -45,9 +45,9 @@ def test_one_bad_number_is_noticed_beside_a_mask(values, buffer, is_healthy, cap
         health.accept(survey([weights]), survey([torch.zeros(2)]))
         for weights[54_321] in values:
             health.check(survey([weights]), survey([torch.tensor([0.0, buffer])]))
-        assert networks[0].status.is_healthy == is_healthy == health.check(survey([weights[:100]]))
+        assert networks[0].status.has_good_weights == is_healthy == health.check(survey([weights[:100]]))
         health.accept(survey([weights]), Survey())
-        assert networks[0].status.is_healthy != math.isnan(values[-1])
+        assert networks[0].status.has_good_weights != math.isnan(values[-1])
     assert caplog.text.count("left out of averages") == 1 - is_healthy
 
 
@@ -66,6 +66,36 @@ def test_a_jump_is_judged_by_the_other_learners_weights_at_the_same_step(largest
         checks += [in_thread(everyone[k].check, Survey(largest[k])) for k in range(1, len(largest))]
         assert [place for place, check in enumerate(checks) if not check.result(PATIENCE)] == broken
     assert caplog.text.count("have jumped") == len(broken)
+
+
+def test_only_accepting_makes_bad_weights_good():
+    with Networks(1) as networks:
+        (network,) = networks.add_training(1)
+        health = Health(network)
+        health.note_outdated(since=3)
+        health.note_outdated(since=9)
+        assert not health.check(Survey(1)) and health.outdated_since == 3
+        assert network.status.weights == WeightState.OUTDATED
+        health.check(Survey(nan=1))
+        health.note_outdated(since=9)
+        assert not health.check(Survey(1)) and network.status.weights == WeightState.DIVERGED
+        health.accept(Survey(1), Survey())
+        assert health.check(Survey(1))
+
+
+@pytest.mark.parametrize("state", WeightState)
+def test_who_is_a_donor_and_what_a_diverged_learner_does_without_one(monkeypatch, state):
+    monkeypatch.setattr(membership, "DISCOVERY_SECONDS", 0)
+    with Networks(2) as networks:
+        (other,) = networks.add_training(1)
+        other.announce(weights=state)
+        learner = Membership(network := networks.add(place=1))
+        until(network.training)
+        network.announce(stage=Stage.READY)
+        assert bool(learner.donors()) == (state in (WeightState.GOOD, WeightState.ALL_DIVERGED))
+        network.announce(stage=Stage.TRAINING, weights=WeightState.DIVERGED)
+        with pytest.raises(SystemExit, match="1") if state == WeightState.OUTDATED else nullcontext():
+            assert learner.fall_back() == (state != WeightState.GOOD)
 
 
 def test_a_part_without_the_quorum_waits_and_then_fails(caplog):
