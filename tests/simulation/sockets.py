@@ -120,6 +120,9 @@ class Socket(Endpoint):
     def setsockopt(self, *_option):
         """No option changes what is delivered."""
 
+    def getsockopt(self, *_option):
+        raise OSError("there is no kernel to ask")
+
     def fileno(self):
         raise OSError("there is no kernel to ask")
 

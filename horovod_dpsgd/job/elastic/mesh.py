@@ -35,6 +35,7 @@ from horovod_dpsgd.job.elastic.malformed import decoding, field
 from horovod_dpsgd.job.elastic.options import Address, Options, is_own, own_address
 from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage, Status
 from horovod_dpsgd.job.elastic.timeouts import HANDSHAKE_TIMEOUT, RETRY
+from horovod_dpsgd.system import tcp
 
 log = logging.getLogger(__name__)
 
@@ -259,6 +260,8 @@ class Discovery(ABC):
                     raise ConnectionError("the other learner has connected first")
                 await handshake.send(self._greeting(called=address, wants=wants))
                 greeting = await handshake.receive()
+            if tcp.slows_down_when_idle(connection):
+                self._warn_once("slow start", tcp.SLOW_START_ADVICE)
             yield link, greeting
 
     async def _ask(self, address: Address) -> None:
