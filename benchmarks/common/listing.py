@@ -44,18 +44,13 @@ class Listing:
                 self.lists.append(folder + name)
         self._splits = set(map(splits.of_folder, self.counts))
 
-    def count_below(self, folder: Path) -> int:
-        """Return how many files a folder in `root` has, with those of its subfolders."""
-        return self._totals[folder.relative_to(self.root).parts]
-
-    @cached_property
-    def _totals(self) -> Counter[tuple[str, ...]]:
-        totals: Counter[tuple[str, ...]] = Counter()
+    def sizes(self, parent: Path) -> Counter[str]:
+        """Return the number of files below each folder in `parent` that has any, and as "" those in `parent` itself."""
+        prefix, sizes = "".join(f"{name}/" for name in parent.relative_to(self.root).parts), Counter[str]()
         for folder, count in self.counts.items():
-            names = tuple(folder.split("/"))
-            for depth in range(len(names)):
-                totals[names[:depth]] += count
-        return totals
+            if folder.startswith(prefix):
+                sizes[folder.removeprefix(prefix).partition("/")[0]] += count
+        return sizes
 
     @cached_property
     def files(self) -> set[str]:

@@ -123,6 +123,8 @@ class Manifests:
         paths = sorted(self.listing.tables + ([] if self.by_header_only else self.listing.lists))
         headers = dict(self._headers(paths))
         results = [] if self.by_header_only else [path for path in headers if strays.holds_results(path, headers[path])]
+        if self.are_optional:  # then a column of predictions outweighs a documented name
+            results = [path for path in headers if path in results or strays.has_predictions(headers[path])]
         found = list(self._manifests({path: header for path, header in headers.items() if path not in results}))
         if not (found or self.problems or self.are_optional):
             found = list(self._manifests({path: headers[path] for path in results}))
@@ -159,12 +161,17 @@ class Manifests:
     def _manifests(self, headers: dict[str, list[str]]) -> Iterator[Table]:
         """Yield the tables that have the columns, and then, for the other splits, those whose cells show them."""
         covered, lacking = set(), {}
+        has_numbers = any(name and name.isdecimal() for name in self.columns.chosen.values())
         for relative, header in sorted(headers.items(), key=lambda item: item[0] in self.listing.lists):
             path = self.listing.root / relative
             try:
-                table = Table(path, self._split(path), self.columns.find(path, header))
+                columns = self.columns.of(path, self.listing) if has_numbers else self.columns.find(path, header)
+                table = Table(path, self._split(path), columns)
             except tables.MissingColumn as error:
-                if has_usual_name(path.name) or path.suffix == ".txt" or self.columns.candidates("file", header):
+                names_a_file = any(cell.strip().lower().endswith(self.listing.suffixes) for cell in header)
+                is_list = path.suffix == ".txt" or (names_a_file and self.columns.target == "label")
+                is_likely = has_usual_name(path.name) or self.columns.candidates("file", header)
+                if is_likely or (is_list and not self.by_header_only):
                     lacking[path] = str(error)
             except DataError as error:
                 if not self.are_optional:

@@ -29,8 +29,12 @@ def holds_results(table: str, header: Sequence[str]) -> bool:
     *folders, name = table.split("/")
     if any(map(RESULT_FOLDER.fullmatch, folders)):
         return True
-    has_signs = RESULT_TABLE.search(name) or any(map(RESULT_COLUMN.search, header))
+    has_signs = RESULT_TABLE.search(name) or has_predictions(header)
     return bool(has_signs) and not DOCUMENTED_TABLE.fullmatch(name)
+
+
+def has_predictions(header: Sequence[str]) -> bool:
+    return any(map(RESULT_COLUMN.search, header))
 
 
 def is_run(folder: str) -> bool:

@@ -17,6 +17,8 @@ from benchmarks.cv.image_files import SUFFIXES
 from horovod_dpsgd.errors import DataError
 
 CHOICE = "--set 'data_options.manifests=[FILE,...]' selects tables, and [] the class folders"
+COLUMN_OPTION = "--set data_options.{}_column=NAME"
+ADVICE_OF_EVALUATE = "a header as in the run's data", "--data-dir FILE scores a table"  # which has no --set
 
 
 class LayoutOptions(Options):
@@ -69,8 +71,11 @@ class DataFolder:
 
     def _data_folders(self, parent: Path) -> list[Path]:
         """Return the folders in `parent` that may be splits or classes."""
-        left_out = [] if self.takes_anything else folder_roles.stray_folders(parent, self.listing)
-        return [path for path in subfolders(parent) if path not in left_out or path.name in self.known_classes]
+        if self.takes_anything:
+            return subfolders(parent)
+        are_confirmed = self.options.manifests == [] and not self.known_classes
+        names = [name for name in self.listing.sizes(parent) if name and (are_confirmed or name in self.known_classes)]
+        return sorted({*folder_roles.data_folders(parent, self.listing), *(parent / name for name in names)})
 
     def not_classes(self) -> list[Path]:
         """Return the folders beside the class folders of data without splits: strays, and unlabelled test images."""
@@ -80,6 +85,8 @@ class DataFolder:
 
     def class_sizes(self, split: str) -> dict[str, int]:
         """Return the number of images in each class folder of a split, or nothing if it has no complete ones."""
+        if not any(self.listing.counts):  # all images lie in the root, which may take long to list again
+            return {}
         if not self.folders:
             parents, without = [self.top] * (split == "train"), self.not_classes()
         else:
@@ -100,8 +107,9 @@ class DataFolder:
             are_optional = not self.takes_anything and not any(chosen.values()) and any(map(self.class_sizes, wanted))
         if are_optional:
             self._ignore_undocumented_tables()
-        columns = Columns(usual, "label", "--set data_options.{}_column=NAME", chosen)
-        return Manifests(self.listing, columns, self.given, CHOICE, are_optional, by_header_only=self.takes_anything)
+        column_option, choice = ADVICE_OF_EVALUATE if self.known_classes else (COLUMN_OPTION, CHOICE)
+        columns = Columns(usual, "label", column_option, chosen)
+        return Manifests(self.listing, columns, self.given, choice, are_optional, by_header_only=self.takes_anything)
 
     def _ignore_unrelated_tables(self) -> None:
         """Beside train/CLASS/, other folders may be other data sets, and tables with unusual names may be notes."""
@@ -112,7 +120,7 @@ class DataFolder:
 
     def _ignore_undocumented_tables(self) -> None:
         """Beside complete class folders, a table needs a documented name, unless its split has only loose images."""
-        with_images = {splits.named_in(path.name) for path in self.folders if self.listing.count_below(path)} - {""}
+        with_images = {splits.named_in(path.name) for path in self.folders if self.listing.sizes(path)} - {""}
         unlabelled = {split for split in with_images if not self.class_sizes(split)}
 
         def may_count(path: str) -> bool:
@@ -129,7 +137,9 @@ class DataFolder:
         images = image_tables.read(self.root, rows, self.options.missing_labels, is_for_training)
         if not images:
             raise DataError(f"{rows[0].table.path if rows else f'the {split} table'} has no labels")
-        if 2 * len(images.files) < (total := sum(self.class_sizes(split or "train").values())):
+        total = sum(self.class_sizes(split or "train").values())
+        shares_folders = split == "train" and any(splits.named_in(t) in splits.HELD_OUT for t in self.listing.tables)
+        if 2 * len(images.files) < total and not shares_folders:
             raise DataError(f"{images.source} labels only {len(images.files):,} of {total:,} images in class folders")
         if not is_for_training and all(table.split in splits.HELD_OUT for table in self.manifests.tables):
             images.numbered_by(self.known_classes or list(self.class_sizes("train")))
@@ -137,9 +147,10 @@ class DataFolder:
     def all_remarks(self) -> list[str]:
         unread = sorted(path for path in self.unread if not path.endswith(".json") or "/" not in path)
         lines = [abridged(unread)] * bool(unread) + self.manifests.problems[:3]
-        return [*(f"not read: {line}; {CHOICE}" for line in lines), *self.manifests.remarks, *self.remarks]
+        return [f"not read: {line}; {self.manifests.choice}" for line in lines] + self.manifests.remarks + self.remarks
 
 
 def classes_parent(folder: Path) -> Path:
     """Return the folder of a split's classes: an archive may have been unpacked into a folder of its own name."""
-    return folder / folder.name if subfolders(folder) == [folder / folder.name] else folder
+    inner = folder / folder.name
+    return inner if inner.is_dir() and subfolders(folder) == [inner] else folder

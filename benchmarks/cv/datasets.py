@@ -13,7 +13,7 @@ import numpy as np
 
 from benchmarks.common.cache import fingerprint
 from benchmarks.common.listing import subfolders
-from benchmarks.cv import idx, layouts, mnist
+from benchmarks.cv import folder_roles, idx, layouts, mnist
 from benchmarks.cv.augment import CropAndFlip
 from benchmarks.cv.decoding import to_decode
 from benchmarks.cv.image_files import ImageFiles
@@ -234,7 +234,8 @@ def find_folder(data_dir: Path | None, may_fetch: bool, search: Search) -> DataS
     train, heldout = search.parts(data_dir)
     if len(train.classes) == 1:
         problem = f"{train.root} has a single class folder, {train.classes[0]}"
-        raise DataError(f"{problem}, and training needs two or more: if the classes are folders in it, move them up")
+        advice = f"if the classes are folders in it, move them up, or else {folder_roles.MANIFEST}"
+        raise DataError(f"{problem}, and training needs two or more: {advice}")
     title = f"{data_dir.resolve().name} ({len(train.classes)} classes)"
     return DataSetFiles(title, train, heldout, train.remarks + heldout.remarks, root=folder_of(data_dir))
 

@@ -18,17 +18,18 @@ UNREAD_IMAGES = (".heic", ".heif", ".jxl", ".dcm", ".nii", ".nii.gz", ".dng", ".
 MANIFEST = "list the images in a metadata.csv with the columns file and label (docs/data.md shows how)"
 
 
-def stray_folders(parent: Path, listing: Listing) -> list[Path]:
-    """Return the folders at the top of a data set that are neither splits nor classes."""
-    sizes = {path: listing.count_below(path) for path in subfolders(parent)}
+def data_folders(parent: Path, listing: Listing) -> list[Path]:
+    """Return the folders at the top of a data set that may be splits or classes."""
+    by_name = listing.sizes(parent)
+    sizes = {path: by_name[path.name] for path in subfolders(parent)}
     results = [path for path in sizes if strays.RESULT_FOLDER.fullmatch(path.name)]
     doubtful = [path for path in sizes if path.name.lower() in strays.MAYBE_STRAY_FOLDERS]
     others = {path: size for path, size in sizes.items() if size and path not in results + doubtful}
     if not others:
-        return []
-    is_second_class = len(others) == 1 and not any(map(subfolders, others))  # as notes/ is beside coins/
+        return list(sizes)
+    is_second_class = len(others) == 1 and set(listing.sizes(*others)) == {""}  # as notes/ is beside coins/
     small = [p for p in doubtful if 2 * sizes[p] < min(others.values()) and not (is_second_class and sizes[p])]
-    return sorted({*results, *small, *(path for path in sizes if not sizes[path] and not _lacks_its_images(path))})
+    return [path for path in sizes if path not in results + small and (sizes[path] or _lacks_its_images(path))]
 
 
 def _lacks_its_images(folder: Path) -> bool:
@@ -44,9 +45,9 @@ def complete_classes(parent: Path, listing: Listing, without: Sequence[Path], kn
 
     without: folders that are no classes. known: the classes of a run, if these images are to be scored.
     """
-    folders = [path for path in subfolders(parent) if path not in without and listing.count_below(path)]
-    sizes = {unicodedata.normalize("NFC", path.name): listing.count_below(path) for path in folders}
-    loose = listing.count_below(parent) - sum(map(listing.count_below, subfolders(parent)))
+    found = listing.sizes(parent)
+    loose = found.pop("", 0)
+    sizes = {unicodedata.normalize("NFC", name): size for name, size in found.items() if parent / name not in without}
     if known:
         return sizes if sizes.keys() & known and loose < sum(sizes.values()) else {}
     stored = sum(size for name, size in sizes.items() if IMAGES.fullmatch(name) or NUMBERED.fullmatch(name))

@@ -208,14 +208,19 @@ class _Layout(DataFolder):
     def _unsplit(self, split: str, classes: tuple[str, ...] | None = None) -> ImageFiles:
         """Return the images of a folder of class folders. Raises DataError if it has splits or manifests instead."""
         if self.manifests.problems and not self.manifests.are_optional:
-            raise DataError(f"{self.manifests.problems[0]}. To use class folders, --set 'data_options.manifests=[]'")
+            advice = "" if classes else ". To use class folders, --set 'data_options.manifests=[]'"
+            raise DataError(self.manifests.problems[0] + advice)
         if self.folders or (self.manifests.tables and (classes or not self.manifests.are_optional)):
             others = abridged(sorted(self.manifests.split_names() | {path.name for path in self.folders}))
             advice = "name one with --split" if classes and others else folder_roles.MANIFEST
             raise DataError(f"{self.data} has no {split} split with labels (its splits: {others or 'none'}): {advice}")
         left_out = self.not_classes()
         for path in left_out:
-            why = "it is left for prediction" if splits.of_folder(path.name) else "a manifest could make it one"
+            why = "the run has no such class" if classes else "--set 'data_options.manifests=[]' makes it one"
+            if not self.listing.sizes(path):
+                why = "it has no images"
+            elif splits.of_folder(path.name):
+                why = "it is left for prediction"
             self.remarks.append(f"{path} is not taken for a class: {why}")
         images = class_folders.find(self.top, classes, without=[path.name for path in left_out])
         test = None if classes else self._from_tables(["test"], images.classes)

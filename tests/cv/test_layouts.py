@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import pyarrow.parquet
 import pytest
-from conftest import error_line
+from conftest import REPOSITORY, error_line
 from PIL import Image
 
 from benchmarks.common import manifests, splits, tables
@@ -284,6 +284,7 @@ def test_what_people_leave_in_a_data_folder_changes_nothing(tmp_path, layout, so
         ("labels.csv", "file,label", "{id},kind{part}", True),
         ("labels_old.csv", "file,label", "{id},kind{part}", False),
         ("labels.csv", "ClassId,Name", "{part},kind{part}", False),
+        ("test.csv", "file,label,predicted", "{id},{label},car", False),
         ("metadata.csv", "file,width", "{id},4", False),
         ("train.csv", "file,label,class", "{id},a,b", False),
         ("annotations.csv", "file,label", "{id},wheel\n{id},door", False),
@@ -295,15 +296,36 @@ def test_beside_class_folders_a_table_must_be_usable_and_have_a_known_name(data,
     assert counts or len([line for line in train.remarks if table in line and "data_options.manifests" in line]) == 1
 
 
+def test_a_class_may_be_named_like_a_stray_folder(data):
+    append(write(data, "{label}/{id}.png") / "results/0.png", png(255))
+    assert "manifests=[]" in find(data)[0].remarks[0]
+    assert find(data, manifests=[])[0].classes == ("car", "results", "train")
+
+
 def test_images_and_their_masks_are_no_classes(data):
     write(write(data, "images/{id}.png"), "annotations/masks/{id}.png")
     assert "metadata.csv" in error_line(DataError, find, data)
     assert find(data, manifests=[])[0].classes == ("annotations", "images")
 
 
-def test_lists_without_a_header_are_read(data):
-    write(data, "images/{id}.png", "{split}.txt", "", "images/{id}.png {label}")
-    assert [contents(part) for part in find(data)] == [expected("train"), expected("val")]
+@pytest.mark.parametrize(
+    ("table", "row", "options"),
+    [
+        ("{split}.txt", "{split}/{id}.png {label}", {}),
+        ("photos.csv", "{split}/{id}.png,{label}", {}),
+        ("{split}.csv", "{id},{part},{label}", {"file_column": 1, "label_column": 3}),
+    ],
+)
+def test_tables_without_a_header_are_read(data, table, row, options):
+    write(data, "{split}/{id}.png", table, "", row)
+    assert [contents(part) for part in find(data, **options)] == [expected("train"), expected("val")]
+
+
+def test_the_manuals_script_writes_a_manifest(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path / "photos", "images/{label}_{id}.jpg")
+    exec((REPOSITORY / "docs/data.md").read_text().partition("```python")[2].partition("```")[0], {})
+    assert sorted(sample for part in find(Path("photos")) for sample in contents(part)) == expected("train", "val")
 
 
 def test_one_hot_columns_are_labels(data):
