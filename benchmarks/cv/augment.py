@@ -55,6 +55,8 @@ class CropAndFlip:
 
 def crop_and_flip(images: Tensor, padding: int, top: Tensor, left: Tensor, mirrored: Tensor) -> Tensor:
     """Crop image b at (top[b], left[b]) of its padded form, and flip it if mirrored[b]. All three are [B]."""
+    if not padding and images.is_cpu:  # there `where` is many times slower for bytes
+        return torch.stack([image.flip(2) if flip else image for image, flip in zip(images, mirrored, strict=True)])
     if not padding:
         return torch.where(mirrored[:, None, None, None], images.flip(3), images)
     batch, channels, height, width = images.shape

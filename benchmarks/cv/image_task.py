@@ -15,6 +15,7 @@ import numpy as np
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from benchmarks.common import interim
 from benchmarks.common.data_record import DataRecord, count_among
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.common.wording import abridged
@@ -110,10 +111,8 @@ class ImageTask(Task):
         self.heldout_samples = len(self.evaluated)
         if self.heldout_samples < len(self.heldout):
             self.data += f", {self.heldout_samples:,} of {len(self.heldout):,} held-out images"
-        if (limit := self.options.interim_samples) and limit < self.heldout_samples:
-            self.interim_samples = limit
-            if may_fetch and recipe.eval_every:
-                log.info("evaluations during training use %s images (data_options.interim_samples)", f"{limit:,}")
+        say = log.info if may_fetch else log.debug
+        self.interim_samples = interim.size(recipe, self.options.interim_samples, self.heldout_samples, "images", say)
         if self.size != self.stored_size:
             self.data += f", {'shrunk' if self.size < self.stored_size else 'enlarged'} to {self.size} x {self.size}"
 
@@ -267,9 +266,9 @@ class ImageTask(Task):
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         images, samples = (self.train, self.chosen) if part == "train" else (self.heldout, self.evaluated)
-        if part == "interim" and self.interim_samples:
+        if part == "interim":
             by_class = samples[np.argsort(images.labels[samples], kind="stable")]  # so that each keeps its share
-            samples = by_class[np.arange(self.interim_samples) * len(samples) // self.interim_samples]
+            samples = by_class[interim.evenly_spread(self.interim_samples, len(samples))]
         batch = self._evaluation_batch
         if part == "train":  # these batches are for gradients, which need more memory
             batch = min(batch, self.recipe.samples_at_once(shards))

@@ -512,6 +512,14 @@ def test_recipes_are_rescaled_unless_the_user_has_chosen(optimizer, arguments, r
     assert any("rescale_updates" in remark for remark in runs.remarks()) == rescales
 
 
+def test_trials_name_the_model_file_of_the_pilot(pilot, tmp_path, monkeypatch):
+    pilot.result["model"] = "my #1/net.py:make"
+    monkeypatch.setattr(RecipeRuns, "_run", lambda *_: pilot)
+    runs = RecipeRuns(SearchOptions(str(tmp_path / "train.py"), (), "", tmp_path / "runs"))
+    runs.prepare()
+    assert '--set=model="my #1/net.py:make"' in runs.command("name", "ssgd", (), 0, 10)
+
+
 def test_a_run_that_learns_more_than_those_before_has_the_limit_searched_again(pilot, tmp_path, monkeypatch):
     """At twice the rate seed 0 counts as stable, until seed 1 learns much more there."""
 

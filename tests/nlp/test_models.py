@@ -142,7 +142,7 @@ def test_a_wrong_option_is_named(options, words):
 
 
 def test_an_unknown_model_is_named():
-    assert "unknown model 'gpt5': choose transformer, gpt2, or hf:NAME_OR_FOLDER" in error_line("gpt5")
+    assert "unknown model 'gpt5': choose transformer, gpt2, hf:NAME_OR_FOLDER" in error_line("gpt5")
 
 
 def test_the_papers_model_does_without_the_library():
