@@ -104,7 +104,7 @@ def test_a_folder_without_renaming_is_refused(tmp_path, monkeypatch):
 
 def test_a_full_disk_is_named(tmp_path, monkeypatch):
     save(folder := opened(tmp_path), 1)
-    monkeypatch.setattr(Path, "open", lambda _, mode: open("/dev/full", mode))  # noqa: SIM115
+    monkeypatch.setattr(Path, "open", lambda path, mode: open(path if "r" in mode else "/dev/full", mode))  # noqa: SIM115
     with pytest.raises(CheckpointError, match=r"MB free there.*No space left"):
         save(folder, 2)
     monkeypatch.undo()
