@@ -156,8 +156,7 @@ def _compare_with_messages(learners: Learners, nbytes: int) -> None:
     """Time both transports. Raises _UseMessages, on all learners, if Put is too slow."""
     message = torch.zeros(nbytes, dtype=torch.uint8, device="cpu")
     puts = OneSidedMessages(learners, message, 1, nbytes)
-    inbox = puts.inboxes[0]
-    by_puts, by_messages = (_swap_seconds(learners, way, message, inbox) for way in (puts, MPIMessages(learners)))
+    by_puts, by_messages = _swap_seconds(learners, [puts, MPIMessages(learners)], message, puts.inboxes[0])
     if by_puts > TOLERATED_SLOWDOWN * by_messages + TIMING_NOISE:
         raise _UseMessages(
             f"MPI_Put uses only one of the hosts' networks: {nbytes / 1e6:.2g} MB took {1e3 * by_puts:.0f} ms, "
@@ -165,19 +164,24 @@ def _compare_with_messages(learners: Learners, nbytes: int) -> None:
         )
 
 
-def _swap_seconds(learners: Learners, transport: MPIMessages, message: Tensor, inbox: Tensor) -> float:
-    """Return the best time of a few swaps between the first learners of pairs of nodes. Closes the transport."""
+def _swap_seconds(learners: Learners, transports: list[MPIMessages], message: Tensor, inbox: Tensor) -> list[float]:
+    """Return each transport's best time of a few swaps between the first learners of pairs of nodes, and close it.
+
+    They take turns, because they share connections, which become faster with use.
+    """
     other_node = learners.node_of[learners.rank] ^ 1
     has_partner = learners.local_rank == 0 and other_node < learners.nodes
     inboxes = {learners.node_of.index(other_node): inbox} if has_partner else {}
-    engine, seconds = ProgressEngine(learners, transport), []
-    for step in range(TRIAL_SWAPS):
+    engines = [ProgressEngine(learners, transport) for transport in transports]
+    seconds = np.empty((TRIAL_SWAPS, len(engines)))
+    for step, index in np.ndindex(seconds.shape):
         start = time.perf_counter()
-        learners.wait_until(engine.swap(message, inboxes, step).done, "the choice of a transport")
-        seconds.append(time.perf_counter() - start)
+        learners.wait_until(engines[index].swap(message, inboxes, step).done, "the choice of a transport")
+        seconds[step, index] = time.perf_counter() - start
     slowest = np.max(learners.gather(seconds, "the choice of a transport"), axis=0)
-    engine.close()
-    return float(slowest.min())
+    for engine in engines:
+        engine.close()
+    return list(slowest.min(axis=0))
 
 
 _warn_once = functools.cache(log.warning)

@@ -99,9 +99,9 @@ def check_several_networks(learners: Learners) -> None:
     cases = [(1.2, "", "one-sided MPI"), (1.3, "", "MPI messages"), (9, "one-sided", "one-sided MPI")]
     for slowdown, choice, expected in cases:
 
-        def seconds(learners, transport, *buffers, slowdown=slowdown):
-            assert len(set(learners.gather(timed(learners, transport, *buffers)))) == 1
-            return slowdown if transport.name == "one-sided MPI" else 1
+        def seconds(learners, transports, *buffers, slowdown=slowdown):
+            assert len(set(learners.gather(tuple(timed(learners, transports, *buffers))))) == 1
+            return [slowdown if transport.name == "one-sided MPI" else 1 for transport in transports]
 
         with (
             mock.patch.object(openmpi, "may_divide_messages", return_value=learners.rank == 1),
