@@ -5,6 +5,8 @@
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=8
 #SBATCH --cpus-per-task=4
+# For GPUs, remove one # below. With --gpus-per-task a rank cannot see the others' GPUs, and NCCL may fail.
+##SBATCH --gpus-per-node=8
 #SBATCH --time=04:00:00
 #SBATCH --signal=B:USR2@120
 #SBATCH --requeue

@@ -102,7 +102,7 @@ def _network(name: str, learners: int) -> Job:
 
 
 def _transports(learners: int, link: str) -> Job:
-    """With two learners on a host, the default recipe takes the hierarchical exchange."""
+    """With two learners on a host, the recipe `mnist` takes the hierarchical exchange."""
     name = f"transports-n{learners}-{'unlimited' if link == NO_LIMIT else link}"
     options = ("--budget", "30") if learners == 2 else ("--models", "mnist", "--budget", "25")
     return Job(name, TRANSPORTS, learners, options, ("--models", "mnist", "--turns", "1"), link)

@@ -4,7 +4,7 @@
         mpirun -np 2 -H host1:1,host2:1 python benchmarks/comm/transports.py
 
 The transports alternate in short rounds, so that changes in the machine's speed affect them alike.
-`mnist` is the model, batch and topology of the default recipe; it is also timed with the all-reduce that `complete`
+`mnist` is the model, batch and topology of the recipe `mnist`; it is also timed with the all-reduce that `complete`
 uses elsewhere. `resnet18` has random partners. Bytes are counted on the network interfaces of learner 0's host.
 """
 
