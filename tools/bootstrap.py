@@ -341,7 +341,8 @@ def system_toolkit(major: int) -> Path:
     """Return the folder of this machine's toolkit for a major version of CUDA."""
     for path in (f"{os.environ.get('CUDA_HOME', '/usr/local/cuda')}/bin", None, f"/usr/local/cuda-{major}/bin"):
         if (nvcc := shutil.which("nvcc", path=path)) and f"release {major}." in output_of([nvcc, "--version"]):
-            return Path(nvcc).resolve().parents[1]
+            home = Path(nvcc).resolve().parents[1]
+            return next(home.glob("targets/*/bin"), home / "bin").parent  # conda has its headers only in the former
     raise Failed(f"this PyTorch needs the nvcc of CUDA {major}: put it on PATH (module load cuda?), or set CUDA_HOME")
 
 
