@@ -1,0 +1,112 @@
+"""Let commits write small runs and optimizer states from generated data, into samples/VERSION-COMMIT.tar.xz.
+
+    make samples COMMIT=HEAD
+"""
+
+import json
+import random
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from pathlib import Path
+
+import yaml
+from conftest import REPOSITORY, find_program, session_resources
+from PIL import Image
+
+from released.jobs import END, SAMPLES, SAVED, launch, train
+
+SHARED = {"algo": "dpsgd", "device": "cpu", "batch_size": 4, "max_steps": END, "checkpoint_every": SAVED}
+IMAGES = SHARED | {
+    "task": "folder",
+    "data_dir": "images",
+    "data_options": {"image_size": 8, "workers": 0},
+    "model": "mlp",
+    "model_options": {"hidden": [4]},
+    "lr": 0.005,
+    "momentum": 0.9,
+}
+TEXT = SHARED | {
+    "task": "text",
+    "data_dir": "text",
+    "data_options": {"vocabulary": 300, "block_size": 8, "heldout": "valid"},
+    "model": "transformer",
+    "model_options": {"width": 4, "hidden": 4, "heads": 1, "layers": 1},
+    "optimizer": "adam",
+    "lr": 0.03,
+}
+RECIPES = {"cv-folders": IMAGES, "nlp-text": TEXT, "cv-elastic": IMAGES}
+
+
+def write_data(folder: Path) -> None:
+    chance = random.Random(1)
+    for split, count in {"train": 6, "val": 3}.items():
+        for name, tint in {"dusk": "purple", "meadow": "green"}.items():
+            (path := folder / "images" / split / name).mkdir(parents=True)
+            for index in range(count):
+                noise = Image.frombytes("RGB", (8, 6), chance.randbytes(144)).resize((64, 48))
+                Image.blend(noise, Image.new("RGB", noise.size, tint), 0.2).save(path / f"{index}.jpg")
+    (folder / "text").mkdir()
+    pieces = ["rain ", "falls ", "on ", "roofs ", "and ", "rivers ", "\n", "\n\n", "  "]  # tokens can span lines
+    for split, count in {"train": 1500, "valid": 200}.items():
+        (folder / "text" / f"{split}.txt").write_text("".join(chance.choices(pieces, k=count)))
+
+
+def write_run(source: Path, folder: Path, name: str) -> None:
+    """The run keeps its result, but only the checkpoint from its middle."""
+    (folder / f"{name}.yaml").write_text(yaml.safe_dump(RECIPES[name]))
+    train(source, folder, name, "--recipe", f"{name}.yaml")
+    run = folder / name
+    for path in [*sorted(run.glob("checkpoints/[!.]*"))[1:], *run.glob("events.out.*"), *run.glob(".lock-*")]:
+        shutil.rmtree(path) if path.is_dir() else path.unlink()
+    if name.endswith("elastic"):  # it resumes from the mean, and so ends elsewhere than without a resume
+        (run / "result.json").unlink()
+        resumed = shutil.copytree(folder, folder.parent / f"resumed-{name}")
+        train(source, resumed, name, "--resume", "auto")
+        shutil.copy(resumed / name / "result.json", run)
+    result = json.loads((run / "result.json").read_text())
+    (run / "result.json").write_text(json.dumps(result | {"hosts": ["host"] * len(result["hosts"])}))
+
+
+def pack(folder: Path, target: Path) -> None:
+    files = sorted(path for path in folder.rglob("*") if path.is_file())
+    for path in files:
+        for local in (folder.parent, REPOSITORY, sys.prefix):
+            assert str(local).encode() not in path.read_bytes(), f"{path} contains the local path {local}"
+    with tarfile.open(target, "w:xz") as archive:
+        for path in files:
+            entry = tarfile.TarInfo(str(path.relative_to(folder)))  # without its owner and time
+            entry.size = path.stat().st_size
+            with path.open("rb") as file:
+                archive.addfile(entry, file)
+
+
+def make_samples(commit: str, scratch: Path) -> Path:
+    source, folder = scratch / "source", scratch / "sample"
+    git = ["git", "-C", str(REPOSITORY)]
+    commit = subprocess.check_output([*git, "rev-parse", "--short=8", f"{commit}^{{commit}}"], text=True).strip()
+    subprocess.run([*git, "archive", "-o", scratch / "source.zip", commit, "horovod_dpsgd", "benchmarks"], check=True)
+    shutil.unpack_archive(scratch / "source.zip", source)
+    version = re.search(r'__version__ = "(.+)"', (source / "horovod_dpsgd/__init__.py").read_text())[1]
+
+    (folder / "states").mkdir(parents=True)
+    launch(source, folder, find_program("stored_states.py"), "store", "states")
+    assert json.loads((folder / "states/store-0.json").read_text())["version"] == version, "other code was imported"
+    shutil.rmtree(folder / "states/resumed", ignore_errors=True)
+    write_data(folder)
+    has_elastic_runs = any((source / "horovod_dpsgd/training").rglob("elastic*.py"))
+    for name in RECIPES:
+        if has_elastic_runs or not name.endswith("elastic"):
+            write_run(source, folder, name)
+    pack(folder, target := SAMPLES / f"{version}-{commit}.tar.xz")
+    return target
+
+
+if __name__ == "__main__":
+    with session_resources:
+        for commit in sys.argv[1:]:
+            with tempfile.TemporaryDirectory() as scratch:
+                print(make_samples(commit, Path(scratch)), flush=True)
