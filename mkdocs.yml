@@ -9,6 +9,7 @@ exclude_docs: __pycache__/
 nav:
   - Overview: README.md
   - Getting started:
+      - Installation: docs/installation.md
       - "Tutorial: images, text, speech": docs/tutorial-programs.md
       - "Tutorial: fault tolerance": docs/tutorial.md
       - Concepts: docs/concepts.md
@@ -43,6 +44,7 @@ nav:
       - API: docs/reference.md
       - Exit statuses, signals and monitoring: docs/commands.md
       - Recipe keys: docs/recipe-keys.md
+      - Stored formats: docs/formats.md
       - Special cases: docs/special-cases.md
       - Side effects: docs/side-effects.md
   - Results: results/README.md
