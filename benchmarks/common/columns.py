@@ -7,9 +7,7 @@ from difflib import SequenceMatcher
 from itertools import zip_longest
 from pathlib import Path
 from statistics import mean
-from typing import Annotated, NamedTuple
-
-from pydantic import BeforeValidator
+from typing import NamedTuple
 
 from benchmarks.common import delimited, tables
 from benchmarks.common.listing import Listing
@@ -21,8 +19,6 @@ FILE_NAMES = "file_name file path file_path file_names file_paths fname"
 SPLIT_NAMES = ("split", "set subset partition")
 PREDICTED = ("file class probability", "text input class probability", "file phones", "input prompt text finish_reason")
 SIMILAR = 0.5  # share of equal characters above which two texts are spellings of one
-# The type of an option that selects a column by its name, or by its number from 1
-Column = Annotated[str, BeforeValidator(lambda value: str(value) if type(value) is int else value)]
 
 
 class Columns(NamedTuple):

@@ -7,10 +7,10 @@ from pathlib import Path
 from pydantic import Field
 
 from benchmarks.common import labels, splits, strays
-from benchmarks.common.columns import Column, Columns
+from benchmarks.common.columns import Columns
 from benchmarks.common.listing import Listing, subfolders
 from benchmarks.common.manifests import Manifests, Rows, has_usual_name
-from benchmarks.common.options import Options
+from benchmarks.common.options import Column, Options
 from benchmarks.common.wording import abridged
 from benchmarks.cv import class_folders, folder_roles, image_tables
 from benchmarks.cv.image_files import SUFFIXES

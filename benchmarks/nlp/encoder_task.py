@@ -11,10 +11,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import lora
-from benchmarks.common.columns import Column
 from benchmarks.common.data_record import DataRecord
 from benchmarks.common.labels import MISSING
-from benchmarks.common.options import Options, parse
+from benchmarks.common.options import Column, Options, parse
 from benchmarks.nlp import exporting
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.tokenizing import SavedTokenizer

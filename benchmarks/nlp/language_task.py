@@ -14,9 +14,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import interim
-from benchmarks.common.columns import Column
 from benchmarks.common.data_record import DataRecord, digest
-from benchmarks.common.options import Options, parse
+from benchmarks.common.options import Column, Options, parse
 from benchmarks.common.own_network import load_code
 from benchmarks.nlp import corpora, dialogues, exporting, layouts, models, token_files, unigram
 from benchmarks.nlp.models import hugging_face
