@@ -23,7 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from horovod_dpsgd.algorithms.gradients import Gradients
 from horovod_dpsgd.job import process_group
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
-from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch import backward, ddp, timeline
 
 FIRST_COMPRESSED = 10  # the first compressed step. PyTorch allows 2, but early gradients change fastest
 
@@ -89,6 +89,7 @@ class _AllowingUnused(DistributedDataParallel):
         self._reduced = {id(p): p for p in module.parameters() if id(p) in ids}
         self._awaited: dict[int, Tensor] = {}  # the parameters whose gradients the all-reduce still lacks
         self._is_averaged, self.last_gradient_at = False, 0.0
+        self._timeline: timeline.Timeline | None = None
         self.hooks = [  # on the nodes that DDP watches, since a tensor's own hook misses undefined gradients
             get_gradient_edge(p).node.register_prehook(partial(self._note_gradient, key))
             for key, p in self._reduced.items()
@@ -97,8 +98,12 @@ class _AllowingUnused(DistributedDataParallel):
     def _note_gradient(self, key: int, _gradients: object) -> None:
         self._is_averaged = self._awaited.pop(key, None) is not None and not self._awaited
         self.last_gradient_at = time.perf_counter()
+        if self._is_averaged and self._timeline:  # the rest of the pass is DDP's wait for the mean
+            backward.call_at_end(partial(self._timeline.switch, self._timeline.activity))
+            self._timeline.switch("waiting_for_partners")
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
+        self._timeline = timeline.current()  # on a GPU the hooks run in another thread
         if len(self._awaited) < len(self._reduced):  # a backward pass has run since the last forward pass
             self._finish_all_reduce()
         output = super().forward(*inputs, **named)

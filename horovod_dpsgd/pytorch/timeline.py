@@ -57,10 +57,15 @@ class Timeline:
         return dict(self._seconds)
 
 
+def current() -> Timeline | None:
+    """Return the timeline that records this thread."""
+    return getattr(_this_thread, "timeline", None)
+
+
 @contextmanager
 def section(activity: Activity) -> Iterator[None]:
     """Count the block's time as this activity, if a timeline is recording. Of nested sections the outermost counts."""
-    timeline: Timeline | None = getattr(_this_thread, "timeline", None)
+    timeline = current()
     if timeline is None or timeline.activity != "computing":
         yield
         return
