@@ -26,7 +26,7 @@ MODELS = {
     "asr/swb2000": ["bilstm"],
     "nlp/wikitext103": ["transformer"],
 }
-NEED_A_LIBRARY = ("convolution", "mm", "addmm", "bmm", "baddbmm", "topk", "_scaled_dot_product")
+NEED_A_LIBRARY = ("convolution", "mm", "addmm", "bmm", "baddbmm", "topk", "embedding_dense", "_scaled_dot_product")
 
 
 class WithoutLibraries(TorchDispatchMode):
