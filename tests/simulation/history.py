@@ -11,6 +11,7 @@ from horovod_dpsgd.gossip.transports.elastic import ElasticExchange
 from horovod_dpsgd.job.elastic import mean
 from horovod_dpsgd.job.elastic.events import EventLog
 from horovod_dpsgd.job.elastic.health import Health
+from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, WeightState
 from horovod_dpsgd.job.elastic.writer import Candidate
@@ -134,6 +135,7 @@ class History:
         observe(ElasticRun, "load_weights", self._load_part)
         observe(EventLog, "write", self._write_event)
         observe(Peer, "__init__", self._open_link)
+        observe(Malformed, "__init__", self._refuse_message)
         observe(Peer, "close", self._close_link)
         observe(ElasticExchange, "_wait_for_others", self._exchange)
         observe(PairLinks, "_correct", self._exchange)
@@ -240,6 +242,11 @@ class History:
     async def _close_link(self, real, peer):
         await real(peer)
         self.link_changes.append(LinkChange(now(), current().script, self.script_of(peer.status.born), is_up=False))
+
+    def _refuse_message(self, real, error, *arguments):
+        """No fault changes a message, so this is a bug, although the job would recover from the broken link."""
+        real(error, *arguments)
+        self._job.note_crash(error, repr(error))
 
     def _encode(self, real, *arguments):
         if message := real(*arguments):

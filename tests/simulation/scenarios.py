@@ -240,7 +240,19 @@ PAIR = {"hosts": (1, 1), "meet": (0, 1)}
 
 @scenario(**PAIR, steps=6, checkpoint_every=2, has_batch_norm=True)
 def a_job_without_faults_restarts_nobody(job):
-    assert not restarts(job)
+    assert not restarts(job) and not job.warnings, job.warnings
+
+
+@scenario(fault("SIGUSR1", "batch", count=3), **PAIR, **WITHOUT_STOPS)
+def a_signal_asks_for_one_mean(job):
+    asked, final = (saved.step for saved in job.history.checkpoints if not saved.is_local)
+    assert asked <= 4 and final == job.plan.steps
+
+
+@scenario(fault("hang", "block", seconds=1.5), **PAIR, steps=24, evaluate_every=12, checkpoint_every=1000,
+          keywords=ASYNCHRONOUS)  # fmt: skip
+def a_learner_that_has_missed_a_few_steps_keeps_its_weights(job):
+    assert not any(handover.state.step for handover in job.history.handovers)
 
 
 @scenario(**PAIR, **WITHOUT_STOPS, steps=32, step_seconds=(0.03, 0.04), keywords=ASYNCHRONOUS)

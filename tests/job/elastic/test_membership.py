@@ -68,6 +68,26 @@ def test_a_jump_is_judged_by_the_other_learners_weights_at_the_same_step(largest
     assert caplog.text.count("have jumped") == len(broken)
 
 
+def test_a_jump_is_not_judged_by_learners_with_bad_weights():
+    with Networks(2).add_training(2) as networks:
+        health, other = map(Health, networks)
+        health.accept(Survey(1), Survey())
+        other.check(Survey(1))
+        other.note_outdated(since=0)
+        until(lambda: not networks[0].training()[1].status.has_good_weights)
+        assert health.check(Survey(1e6))
+
+
+def test_a_learner_that_hears_of_the_jobs_failure_stops_and_so_does_its_replacement(monkeypatch):
+    launcher = records.create_file()
+    for outcome in JobOutcome.FAILED, JobOutcome.OPEN:
+        monkeypatch.setenv("DPSGD_RECORD", records.Record.new(launcher).name)
+        with Networks(1).add_training(1) as (network,):
+            network.note(outcome=outcome)
+            with pytest.raises(SystemExit, match="2"):
+                Lifecycle(network).check()
+
+
 def test_only_accepting_makes_bad_weights_good():
     with Networks(1) as networks:
         (network,) = networks.add_training(1)

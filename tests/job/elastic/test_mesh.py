@@ -73,3 +73,16 @@ def test_a_new_host_joins_at_a_survivor_but_another_experiment_does_not(monkeypa
         new = job.add(job="another --meet", listen="127.0.0.2", has_default_job=difference != "name")
         until(lambda: new.peers or "its job is" in str(new.answers.get(job.rendezvous)))
         assert bool(new.peers) == (new.options.job == "test") == (difference is None)
+
+
+def test_a_newcomer_searches_out_of_turn_only_until_the_rendezvous_lists_it(monkeypatch):
+    with Networks(3).add_training(1) as job:
+        newcomer, searches = job.add(), []
+        until(lambda: newcomer.peers and not newcomer.pending())
+        with newcomer.changed:
+            monkeypatch.setattr(network, "SEARCHERS", 0)
+            monkeypatch.setattr(newcomer, "_ask_all", searches.append)
+            for listed in {job[0].address}, {job[0].address, newcomer.address}:
+                newcomer.answers[job.rendezvous] = listed
+                newcomer._discover_peers()
+                assert len(searches) == 1

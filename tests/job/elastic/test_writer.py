@@ -3,8 +3,9 @@
 from itertools import combinations
 
 import pytest
+from support.elastic_networks import Networks
 
-from horovod_dpsgd.job.elastic.writer import Candidate, choose_writer
+from horovod_dpsgd.job.elastic.writer import Candidate, WriterRole, choose_writer
 
 OLDEST, SECOND, THIRD = (Candidate(False, generation, place, step=7) for generation, place in [(1, 4), (2, 0), (2, 1)])
 
@@ -23,6 +24,25 @@ OLDEST, SECOND, THIRD = (Candidate(False, generation, place, step=7) for generat
 )
 def test_the_oldest_healthy_member_of_the_majority_writes(members, absent, quorum, place):
     assert choose_writer(members, absent, quorum) == place
+
+
+@pytest.mark.parametrize("succeeds_between", [False, True])
+def test_a_writers_error_counts_as_repeated_unless_a_write_has_succeeded_since(succeeds_between):
+    with Networks(1).add_training(1) as (network,):
+        network.note(step=3)
+
+        def writing():
+            role = WriterRole(network)
+            role.note_mean([Candidate.of(network.status)], is_of_weights=True)
+            role.note_read(is_first=True)
+            return role
+
+        first, second, third = writing(), writing(), writing()
+        assert not first.note_error(OSError())
+        network.note(step=7)
+        if succeeds_between:
+            second.note_step({})
+        assert third.note_error(OSError()) != succeeds_between
 
 
 def test_of_two_groups_that_see_each_other_exactly_one_writes():
