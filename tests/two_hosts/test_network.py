@@ -100,6 +100,18 @@ def test_dockers_bridge_on_both_hosts_is_avoided(loaded_python, tmp_path):
     assert done.stdout.count("one-sided MPI, 1.0 on eth0") == 2, done.stdout + done.stderr
 
 
+@open_mpi
+@needs_tun
+def test_a_vpn_connects_hosts_whose_lans_do_not(tmp_path):
+    """eth0 is the VPN. The ranks must descend from Open MPI's daemon, so they start a Python of their own."""
+    (tmp_path / "exchange.py").write_text(EXCHANGE)
+    move_lan = 'ip addr flush eth1; ip addr add 10.79.0.1/24 dev eth1; exec "$@"'
+    python = ["env", f"PYTHONPATH={Path(__file__).parents[2]}", sys.executable]
+    job = ["mpirun", "-np", "2", *mpirun_hosts(1), *python, str(tmp_path / "exchange.py")]
+    done = run_on_host1(["sh", "-ec", move_lan, "sh", *job], HUNG, rate="10gbit+1ms,1gbit+1ms")
+    assert done.stdout.count("1.0 on eth0") == 2, done.stdout + done.stderr
+
+
 @needs_tun
 def test_a_bridge_has_the_speed_of_its_physical_port():
     setup = """

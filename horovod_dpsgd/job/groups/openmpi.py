@@ -13,7 +13,7 @@ import socket
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from horovod_dpsgd.system import interfaces, processes
+from horovod_dpsgd.system import interfaces, mpirun_route, network, processes
 
 PREFIX = "OMPI_MCA_"
 LATENCY, FRAGMENT_SIZE = "btl_tcp_latency", "btl_tcp_max_send_size"
@@ -39,8 +39,22 @@ def use_large_fragments() -> None:
 def prefer_fast_networks() -> None:
     """Call it before MPI starts. Latencies that the user has set are kept."""
     if not any(name.startswith(PREFIX + LATENCY) for name in os.environ):
-        for interface, latency in _latencies_of_slow(interfaces.with_addresses()).items():
+        found = interfaces.with_addresses()
+        _exclude_unreachable_cards(found)
+        for interface, latency in _latencies_of_slow(found).items():
             os.environ[f"{PREFIX}{LATENCY}_{interface}"] = str(latency)
+
+
+def _exclude_unreachable_cards(found: Mapping[str, interfaces.Interface]) -> None:
+    """Hide this host's cards from all ranks if only a VPN seems to reach mpirun. A latency would bind only this rank.
+
+    A router may still connect the cards, so they stay unless the VPN claims to be much faster.
+    """
+    vpn = mpirun_route.only_interface()
+    if vpn and found[vpn].kind is not interfaces.Kind.PHYSICAL and PREFIX + "btl_tcp_if_include" not in os.environ:
+        limit, variable = (network.reported_speed(vpn) or 0) / MUCH_SLOWER, PREFIX + "btl_tcp_if_exclude"
+        if cards := [name for name, (_, speed) in found.items() if speed and speed <= limit]:
+            os.environ[variable] = ",".join([os.environ.get(variable, "127.0.0.1/8"), *cards])
 
 
 def _latencies_of_slow(found: Mapping[str, interfaces.Interface]) -> dict[str, int]:
