@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.job.elastic.link import Message
+from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage
 
@@ -73,7 +74,8 @@ class Swap(Round):
         places: Iterable[int],
         shares: Mapping[int, float] | None = None,
     ) -> None:
-        self.shares, payload = dict(shares or {}), tensor.view(torch.uint8)
+        self.shares = {k: float(share) for k, share in (shares or {}).items()}  # a topology may give NumPy's numbers
+        payload = tensor.view(torch.uint8)
         super().__init__(network, kind, index, {k: Message({"share": self.shares.get(k)}, payload) for k in places})
         self._tensor = tensor
 
@@ -81,13 +83,23 @@ class Swap(Round):
         """Return the partners' tensors by place, without those that do not arrive or have another size."""
         received = {}
         for place, message in self.messages().items():
+            try:
+                if self.shares:
+                    self.shares[place] = min(self.shares[place], _share_in(message))
+            except Malformed as error:
+                self.partners[place].link.interrupt(str(error))
+                continue
             if len(message.payload) == self._tensor.nbytes:
                 received[place] = message.payload.view(self._tensor.dtype)
-                if self.shares:
-                    self.shares[place] = min(self.shares[place], message.header["share"])
             else:
                 log.warning("%s of another size from learner %d: all must train the same parameters", self._kind, place)
         return received
+
+
+def _share_in(message: Message) -> float:
+    if not 0 <= (share := field(message.header, "share", float)) <= 1:
+        raise Malformed("a message has no valid 'share'")
+    return float(share)
 
 
 def advance(network: Network, kind: str, index: list[int]) -> None:
