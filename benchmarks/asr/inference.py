@@ -34,6 +34,7 @@ from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.training import saved_model
+from horovod_dpsgd.training.task_checks import warn_once
 
 
 class SpeechModel(TrainedModel):
@@ -53,6 +54,11 @@ class SpeechModel(TrainedModel):
         recipe = self.recipe.model_copy(update={"data_dir": data_dir or self.recipe.data_dir, "data_options": options})
         scored = split if split and split != "train" else "heldout"
         task = learners.all_or_none(lambda: SpeechTask(recipe, False, self._targets, scored), "reading the data")
+        if scored != "heldout" and task.prepared and not task.prepared.manifest.names_heldout_split:
+            warn_once(
+                f"{recipe.data_dir} does not record which split it holds out. That part is scored, and may not be the "
+                f"{split} split: prepare the data again to be sure"
+            )
         return self._evaluate(task, learners, "train" if split == "train" else "heldout")
 
     def _evaluate(self, task: SpeechTask, learners: Learners, part: str) -> Evaluation:

@@ -82,11 +82,16 @@ class Manifest:
         """The split of the corpus that was held out, or "train" for some of its speakers."""
         return self.made_by.get("heldout_split", "valid")
 
+    @property
+    def names_heldout_split(self) -> bool:
+        return "heldout_split" in self.made_by
+
     def part_of(self, split: str) -> str | None:
         """Return the part that holds a split of the corpus, if any does."""
         if split in self.parts and self.parts[split].utterances:
             return split
-        return "heldout" if split == self.heldout_split else None
+        may_be_held_out = split == "test" and not self.names_heldout_split
+        return "heldout" if split == self.heldout_split or may_be_held_out else None
 
     @property
     def kaldi_streams(self) -> list[str]:

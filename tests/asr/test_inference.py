@@ -1,5 +1,6 @@
 """`evaluate` and `predict` with acoustic models, on recordings of synthetic vowels and on Kaldi's files."""
 
+import json
 import re
 import shutil
 import subprocess
@@ -87,6 +88,15 @@ def test_pauses_change_no_phone_and_a_table_selects_parts_of_a_recording(make_ru
     rows = predict(run, write(tmp_path / "new.csv", "id,path,offset,end\n7,zeros,,\n8,noise,,\n9,noise,0,2\n"))
     thrice = "OW IY OW IY OW IY"
     assert {row["id"]: row["phones"] for row in rows} == {"7": thrice, "8": thrice, "9": "OW IY"}
+
+
+def test_a_held_out_part_of_an_unknown_split_is_scored_with_a_warning(make_run, capsys):
+    run, recipe = make_run()
+    manifest = json.loads((path := recipe.data_dir / "manifest.json").read_text())
+    del manifest["made_by"]["heldout_split"]
+    path.write_text(json.dumps(manifest))
+    assert evaluate(run, "--split=test")["loss"] == pytest.approx(read_result(run)["heldout"]["loss"])
+    assert "may not be the test split" in capsys.readouterr().err
 
 
 def test_a_split_is_scored_only_if_it_was_prepared(make_run, vowels, tmp_path):
