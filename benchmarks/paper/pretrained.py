@@ -19,11 +19,12 @@ ONLY_THE_RESULT = settings("eval_own=false", "checkpoint_at_end=false")
 PLAIN = settings("rescale_updates=false")  # the recipes rescale; `rescaling.py` has these runs
 GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2", PLAIN)
 RESNET = Net("ResNet-18", "cv", "fine-tune-resnet", PLAIN)
-ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder", PLAIN)
+ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder", (*PLAIN, "--batch-size", "16"))
 
 
 def _lora(net: Net, *more: str) -> Net:
-    return replace(net, label=f"{net.label}, LoRA", options=(*PLAIN, *settings("model_options.lora_rank=8"), *more))
+    options = (*net.options, *settings("model_options.lora_rank=8"), *more)
+    return replace(net, label=f"{net.label}, LoRA", options=options)
 
 
 def _by_rate(net: Net, usual: float, usual_for_lora: float) -> list[Cell]:

@@ -67,6 +67,8 @@ def load(
             keys = {key: value for key, value in keys.items() if key not in alternatives}
     if overrides.get("decay") in ("constant", "cosine"):
         keys.pop("decay_epochs", None)
+    if overrides.get("epochs") and keys.get("min_rank_batch"):
+        keys["min_rank_batch"] = 1  # a larger batch would leave fewer steps
     for key, value in overrides.items():
         keys[key] = _merged(keys.get(key), value)
     if keys.get("device") == "auto":

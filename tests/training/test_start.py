@@ -42,6 +42,7 @@ def test_a_typed_batch_is_never_changed(typed):
 
 
 def test_a_batch_fits_the_users_micro_batches_and_a_small_training_set():
+    assert settled("--recipe fine-tune-resnet --epochs 3", 16).batch_size == 64
     assert settled("--recipe mnist --set accumulate=4", 3).batch_size == 2004
     assert settled("--recipe fine-tune-resnet --set min_rank_batch=16", 16, samples=100).batch_size == 96
 

@@ -17,7 +17,7 @@ warmup: 10
 decay: cosine
 clip_norm: 1.0
 batch_size: 16
-min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
+min_rank_batch: 8           # so batch_size grows beyond 2 ranks (results/recipes.md)
 max_steps: 100
 
 log_every: 10
