@@ -12,6 +12,7 @@ nav:
       - Installation: docs/installation.md
       - "Tutorial: images, text, speech": docs/tutorial-programs.md
       - "Tutorial: fault tolerance": docs/tutorial.md
+      - A first run on two hosts: docs/two-hosts.md
       - Concepts: docs/concepts.md
       - Choosing the options: docs/choosing.md
       - Would DPSGD help?: docs/headroom.md
@@ -39,6 +40,7 @@ nav:
       - Speech: benchmarks/asr/README.md
       - Fine-tuning: docs/fine-tuning.md
       - Evaluating and predicting: docs/inference.md
+      - Your own network or task: docs/own-models.md
   - Troubleshooting: docs/troubleshooting.md
   - Reference:
       - API: docs/reference.md
