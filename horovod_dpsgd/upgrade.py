@@ -18,7 +18,7 @@ State = dict[str, Any]
 
 def checkpoint(state: State, origin: str) -> State:
     """Upgrade the contents of a file of `checkpointing()`."""
-    before_format_4 = {"on_gpu": [[] for _ in state["registered"]], "registered_classes": [], "job": None}
+    before_format_4: State = {"on_gpu": [[] for _ in state["registered"]], "registered_classes": [], "job": None}
     return before_format_4 | state | {"optimizer": optimizer_state(state["optimizer"], origin)}
 
 

@@ -13,7 +13,7 @@ QUIET = 15.0  # dB by which a pause is below the loudest frames at least, unlike
 
 def digital_silence(mels: np.ndarray) -> np.ndarray:
     """Return which frames [T, bins] have only zeros, or overlap such a frame. Their logarithms are outliers."""
-    return _windows(np.ptp(mels, axis=1) == 0, 5).any(1)
+    return np.any(_windows(np.ptp(mels, axis=1) == 0, 5), axis=1)
 
 
 def by_level(mels: np.ndarray) -> np.ndarray:
@@ -21,7 +21,7 @@ def by_level(mels: np.ndarray) -> np.ndarray:
     levels = _windows(10 / np.log(10) * mels.mean(1), SMOOTHED).mean(1)
     around = _windows(levels, SHORTEST)
     centers = (np.ptp(around, axis=1) < STEADY) & (levels < levels.max() - QUIET)
-    return _windows(centers, SHORTEST).any(1)
+    return np.any(_windows(centers, SHORTEST), axis=1)
 
 
 def between(silence: np.ndarray, margin: int) -> Iterator[slice]:

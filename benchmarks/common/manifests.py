@@ -160,7 +160,7 @@ class Manifests:
 
     def _manifests(self, headers: dict[str, list[str]]) -> Iterator[Table]:
         """Yield the tables that have the columns, and then, for the other splits, those whose cells show them."""
-        covered, lacking = set(), {}
+        covered, lacking = set[str](), {}
         has_numbers = any(name and name.isdecimal() for name in self.columns.chosen.values())
         for relative, header in sorted(headers.items(), key=lambda item: item[0] in self.listing.lists):
             path = self.listing.root / relative

@@ -122,7 +122,7 @@ def _leaders(names: np.ndarray, keys: Sequence[np.ndarray]) -> np.ndarray:
     if not keys:
         return np.arange(len(names))
     by_name = np.argsort(names, kind="stable")
-    first, before = np.arange(len(names)), np.empty(0)  # both are in the order of the names
+    first, before = np.arange(len(names)), np.arange(0)  # both are in the order of the names
     links = [(key != 0, np.unique(key[key != 0], return_inverse=True)[1]) for key in (key[by_name] for key in keys)]
     while not np.array_equal(first, before):
         before = first.copy()

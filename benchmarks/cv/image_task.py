@@ -97,11 +97,11 @@ class ImageTask(Task):
         frozen = self._choose_model()
         if may_fetch:
             self._log_what_is_trained(frozen)
-        statistics = data_set.mean, data_set.std
+        mean, std = data_set.mean, data_set.std
         if has_known_weights:
-            statistics = models.statistics(recipe.model, self.channels)
+            mean, std = models.statistics(recipe.model, self.channels)
         decoding = self.shorter_side, self.ranges, self.draft_side
-        preprocessing = Preprocessing(self.size, self.stored_size, *statistics, *decoding)
+        preprocessing = Preprocessing(self.size, self.stored_size, mean, std, *decoding)
         self.export = ImageExport(self.own_network or self.model_arguments, preprocessing, self.class_names)
         self.chosen = _subset(self.train, self.options.subset)
         self.evaluated = _subset(self.heldout, self.options.heldout_subset)

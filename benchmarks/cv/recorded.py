@@ -76,7 +76,7 @@ def is_copy(record: DataRecord, train: ImageFiles, heldout: ImageFiles) -> bool:
 
 def _has_digests(part: Part | ImageFiles) -> bool:
     """Return whether the digests are of all readable files, and not only of a few probes."""
-    return np.count_nonzero(part.digests) > min(PROBES, len(part.digests) - 1)
+    return int(np.count_nonzero(part.digests)) > min(PROBES, len(part.digests) - 1)
 
 
 def _restore(record: DataRecord, root: Path, search: Callable[[], list[ImageFiles]]) -> list[ImageFiles]:

@@ -86,7 +86,7 @@ class _AllowingUnused(DistributedDataParallel):
     def __init__(self, module: nn.Module, **options: Any) -> None:
         super().__init__(module, **options)
         ids = ddp.in_buckets(self)
-        self._reduced = {id(p): p for p in module.parameters() if id(p) in ids}
+        self._reduced: dict[int, Tensor] = {id(p): p for p in module.parameters() if id(p) in ids}
         self._awaited: dict[int, Tensor] = {}  # the parameters whose gradients the all-reduce still lacks
         self._is_averaged, self.last_gradient_at = False, 0.0
         self._timeline: timeline.Timeline | None = None
