@@ -21,7 +21,7 @@ class _Setting(argparse.Action):
 
     def __call__(self, parser: Any, namespace: argparse.Namespace, setting: Any, option_string: Any = None) -> None:
         settings, key = [*namespace.set, setting], setting.partition("=")[0].strip()
-        if hasattr(namespace, key):
+        if key in vars(namespace):
             setattr(namespace, key, None)
         namespace.set = settings
 

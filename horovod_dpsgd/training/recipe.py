@@ -361,7 +361,7 @@ def shaping(keys: Mapping[str, Any], free: Collection[str]) -> dict[str, Any]:
         group: {key: value for key, value in keys[group].items() if key != option}
         for group, option in FREE_OPTIONS.items()
     }
-    model = {"model": model_identity(keys["model"])}
+    model = {"model": model_identity(keys["model"])} if "model" in keys else {}
     return {key: value for key, value in keys.items() if key not in free} | groups | model
 
 
