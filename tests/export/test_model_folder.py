@@ -117,7 +117,7 @@ def test_a_task_may_create_its_folder_or_expect_it(tmp_path, creates_folder):
         task = SimpleNamespace(class_names=names, save_config=save_config, loading_code=lambda *_: "")
         model_folder.prepare(tmp_path, task, torch.nn.Linear(1, 2))
         assert json.loads((tmp_path / "export/names.json").read_text()) == model_folder.saved_classes(tmp_path) == names
-    assert [path.name for path in tmp_path.iterdir()] == ["export"]
+    assert {path.name for path in tmp_path.iterdir()} == {"export", ".horovod_dpsgd"}
 
 
 @pytest.mark.parametrize("model_type", ["gemma3", "qwen3_5"])

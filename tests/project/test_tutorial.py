@@ -138,7 +138,7 @@ def test_a_prompt_is_continued(loaded_python, tmp_path):
     assert "A function" in (tmp_path / "help.txt").read_text()
     (tmp_path / "help.txt").write_text("A function returns its value. A class makes new objects. " * 2000)
     terminals.run(f"{train} --max-steps 40 --warmup 5", trained)
-    assert terminals.run(f"{predict} --temperature 0").startswith(" returns its value.")
+    assert terminals.run(f"{predict} --temperature 0").startswith("A function returns its value.")
 
 
 @pytest.mark.mpi

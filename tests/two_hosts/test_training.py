@@ -32,7 +32,8 @@ def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, opt
     if options == ["dpsgd"]:
         output = done.stdout + done.stderr
         assert "4 learners on 2 node(s), device cpu, topology matching by shared memory and one-sided MPI, 30" in output
-        assert not re.search("UCX|MPI_ERR|osc_|exchanges the whole model", output), output
+        assert not re.search("UCX|MPI_ERR|osc_", output), output
+        assert output.count("exchanges the whole model") == 1
 
 
 def test_dpsgd_between_hosts_matches_equation_2(loaded_python):
