@@ -164,6 +164,9 @@ class Plan:
             plan = replace(plan, faults=plan._draw_aimed_faults(draw))
         (plan.keywords["topology"],) = draw.choices(list(TOPOLOGIES), TOPOLOGIES.values())
         plan.keywords["slow_momentum"] = optimizer == "AdamW" and draw.random() < 0.5
+        if draw.random() < 0.15 and steps != LONG and not (cannot_save or plan.walking_weights):
+            # An aimed second fault often ends a diverged learner before anyone could use its weights
+            plan = replace(plan, faults=[Fault("divergence", "batch", draw.randint(1, steps * places), 0, "same", 0)])
         return plan
 
     def _with_slow_links(self):

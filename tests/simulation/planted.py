@@ -41,7 +41,7 @@ BUGS = {
     "halved_weights": Bug(
         "gossip.transports.elastic:ElasticExchange._mix_arrived",
         "if self._partner_weights:",
-        "if self._partner_weights or len(self._row) > 1 and not [p.data.div_(2) for p in self.parameters.parameters]:",
+        "if self._partner_weights or not [p.data.div_(2) for p in self.parameters.parameters]:",
         "weights_are_only_averaged",
         "a_learner_trains_on_if_its_partner_dies_in_the_exchange",
     ),
