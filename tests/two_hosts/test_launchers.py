@@ -42,7 +42,7 @@ def test_plain_mpirun_starts_learners_on_both_hosts(soak):
 
 @pytest.mark.skipif(is_mpich(), reason="the setting is Open MPI's")
 def test_hosts_with_a_bridge_of_docker_hear_which_setting_helps(loaded_python, tmp_path):
-    """Docker's bridge has the same address on every host, so Open MPI hangs if the user's setting permits it."""
+    """Docker's bridge has the same address on every host, so Open MPI hangs if the user ranks all interfaces alike."""
     bridge = (
         "ip link add docker0 type bridge && ip addr add 172.17.0.1/16 dev docker0 && ip link set docker0 up && "
         "ip link add cable type veth peer name inside && ip link set cable master docker0 up && ip link set inside up"
@@ -51,7 +51,7 @@ def test_hosts_with_a_bridge_of_docker_hear_which_setting_helps(loaded_python, t
     start = f"mpirun -np 2 -H host1:1,host2:1 --mca pml ob1 {{}} {loaded_python} -c '{program}'"
     script = f"""
         {bridge}; ssh host2 "{bridge}"
-        {start.format("--mca btl_tcp_if_exclude lo")} >{tmp_path}/log 2>&1 &
+        {start.format("--mca btl_tcp_latency 100")} >{tmp_path}/log 2>&1 &
         until grep --text "learner 0 hears nothing" {tmp_path}/log; do sleep 0.1; done
         kill $!
         {start.format("--mca btl_tcp_if_include 10.77.0.0/24")}
