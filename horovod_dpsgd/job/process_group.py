@@ -64,7 +64,10 @@ def _new_store(learners: Learners) -> distributed.TCPStore:
         if learners.nodes == 1:  # by itself the store would listen on all interfaces
             listener = socket.create_server((LOOPBACK, 0))
             port, descriptor = listener.getsockname()[1], listener.detach()
-        own = distributed.TCPStore(host, port, is_master=True, wait_for_workers=False, master_listen_fd=descriptor)
+        use_libuv = descriptor is None or torch.__version__ >= "2.16"  # which has no other. In 2.4 it takes no socket
+        own = distributed.TCPStore(
+            host, port, is_master=True, wait_for_workers=False, master_listen_fd=descriptor, use_libuv=use_libuv
+        )
     port = learners.broadcast(own and own.port)
     return own or distributed.TCPStore(host, port)
 
