@@ -8,12 +8,9 @@ import os
 import signal
 import socket
 
-from torch import __version__, distributed
+from horovod_dpsgd.pytorch.process_groups import serve_store
 
 if __name__ == "__main__":
-    listener = socket.socket(fileno=os.dup(0))
-    host, port = listener.getsockname()
-    use_libuv = __version__ >= "2.16"  # which has no other server. In 2.4 it does not take a socket
-    store = distributed.TCPStore(host, port, is_master=True, master_listen_fd=listener.detach(), use_libuv=use_libuv)
+    store = serve_store(socket.socket(fileno=os.dup(0)))
     while True:  # until the command kills it
         signal.pause()

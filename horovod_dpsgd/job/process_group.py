@@ -13,6 +13,7 @@ from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.process_groups import serve_store
 from horovod_dpsgd.system import network, processes
 
 log = logging.getLogger(__name__)
@@ -60,14 +61,10 @@ def _new_store(learners: Learners) -> distributed.TCPStore:
     host = _reach_first_host(learners.patient()) if learners.nodes > 1 else LOOPBACK
     own = None
     if learners.rank == 0:
-        port, descriptor = 0, None
-        if learners.nodes == 1:  # by itself the store would listen on all interfaces
-            listener = socket.create_server((LOOPBACK, 0))
-            port, descriptor = listener.getsockname()[1], listener.detach()
-        use_libuv = descriptor is None or torch.__version__ >= "2.16"  # which has no other. In 2.4 it takes no socket
-        own = distributed.TCPStore(
-            host, port, is_master=True, wait_for_workers=False, master_listen_fd=descriptor, use_libuv=use_libuv
-        )
+        if learners.nodes == 1:
+            own = serve_store(socket.create_server((LOOPBACK, 0)))
+        else:
+            own = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
     port = learners.broadcast(own and own.port)
     return own or distributed.TCPStore(host, port)
 

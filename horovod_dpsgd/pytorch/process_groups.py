@@ -1,6 +1,7 @@
 """PyTorch's process groups: this library's own ones, and those of the script."""
 
 import os
+import socket
 from datetime import timedelta
 from importlib import import_module
 from typing import Any
@@ -15,6 +16,14 @@ from horovod_dpsgd.pytorch import private
 
 # Time limits are this library's own: a connection on which gloo has once timed out is lost permanently
 TIMEOUT = timedelta(days=14)
+
+
+def serve_store(listener: socket.socket) -> distributed.TCPStore:
+    """Start a store's server on a listening socket, which it takes over. Its own socket would use all interfaces."""
+    host, port = listener.getsockname()
+    # PyTorch 2.4's libuv backend refuses a socket, and since 2.16 there is no other backend
+    use_libuv = torch.__version__ >= "2.16"
+    return distributed.TCPStore(host, port, is_master=True, master_listen_fd=listener.detach(), use_libuv=use_libuv)
 
 
 def backend(store: distributed.Store, rank: int, size: int, device: torch.device, peers: int = 0) -> Any:
