@@ -1,4 +1,4 @@
-"""Choose the device of a run, or of its use: a GPU for each rank if a trial succeeds there, and otherwise the CPU."""
+"""Choose the device for training or inference: a GPU for each rank if a trial succeeds there, or else the CPU."""
 
 import gc
 import os

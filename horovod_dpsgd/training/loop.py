@@ -17,7 +17,7 @@ from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.step import TrainingStep
 from horovod_dpsgd.training.task import Task
 
-ADVICE_AFTER_SECONDS = 300  # a long run names the remedy for its waits early, but not for those of its start
+ADVICE_AFTER_SECONDS = 300  # before that, the waits of the start-up would distort the advice on bottlenecks
 
 
 class Trainer:
