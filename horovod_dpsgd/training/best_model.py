@@ -58,7 +58,8 @@ class BestModel:
                     say(f"warning: {path} is damaged, or no file of PyTorch ({problem}): the run does not use it")
                 if step == 0 and record_in(path):  # without a checkpoint nothing shows that the data are the same
                     path.unlink()
-            if saved := record_in(_place(self._run)):
+            _, saved = _locate(self._run)
+            if saved:
                 self.note(saved)
                 self._saved_loss = saved["loss"]
 
@@ -91,11 +92,11 @@ class BestModel:
         state = self._unwritten.pop()
         try:
             with run_folder.writing(self._run, "best"):
-                path = _place(self._run)
+                path, saved = _locate(self._run)
                 path.parent.mkdir(exist_ok=True)
                 for abandoned in path.parent.glob(f".{FILE}.{'[0-9a-f]' * 32}"):
                     abandoned.unlink()
-                if not (saved := record_in(path)) or state["record"]["loss"] < saved["loss"]:
+                if not saved or state["record"]["loss"] < saved["loss"]:
                     write_state(path, state)
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             say(f"warning: the best model, of step {state['record']['step']}, is not saved: {error}")
@@ -111,10 +112,14 @@ def _places(run: Path) -> tuple[Path, Path]:
     return run / FILE, run / own_files.RECORDS / FILE
 
 
-def _place(run: Path) -> Path:
-    """Return where the run's best model is, or is to be written."""
+def _locate(run: Path) -> tuple[Path, Record | None]:
+    """Return where the run's best model is or is to be written, and its evaluation if it exists."""
     usual, other = _places(run)
-    return other if other.exists() or (os.path.lexists(usual) and not record_in(usual)) else usual
+    if other.exists():
+        return other, record_in(other)
+    record = record_in(usual)
+    is_taken = os.path.lexists(usual) and not record
+    return other if is_taken else usual, record
 
 
 def record_in(path: Path) -> Record | None:
@@ -131,7 +136,7 @@ def record_in(path: Path) -> Record | None:
 
 def find(runs: list[Path]) -> Path:
     """Return the best model in the folders that the hosts of one run have. Raises DataError if none has it."""
-    records = {path: record for path in map(_place, runs) if (record := record_in(path))}
+    records = {path: record for path, record in map(_locate, runs) if record}
     if not records:
         if (runs[0] / FILE).exists():
             raise DataError(f"{runs[0] / FILE} is damaged, or was not written by the run")

@@ -101,7 +101,7 @@ class Trainer:
             "train_loss_max": float(np.max(losses)),
         }
         coordinator.log_metrics(metrics | times)
-        seconds = state.timeline.seconds()
+        seconds = state.timeline.seconds()  # also after the advice, because it frees the timeline's events
         if not self._has_advised and sum(seconds.values()) > ADVICE_AFTER_SECONDS:
             for line in messages.remedies(state, seconds):
                 state.log.say(line)
