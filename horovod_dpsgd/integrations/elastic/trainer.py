@@ -1,5 +1,6 @@
 """Trainer in an elastic job: it logs, evaluates, saves and ends by the step of the job, and not by its own."""
 
+import logging
 import os
 import sys
 from contextlib import nullcontext
@@ -26,6 +27,8 @@ from horovod_dpsgd.integrations.token_weights import TokenWeights
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
 from horovod_dpsgd.script.state.registered import pack_json, unpack_json
+
+log = logging.getLogger(__name__)
 
 # The fields of TrainerState that do not follow from the step and the arguments, except for the history
 FIELDS = ("best_metric", "best_global_step", "best_model_checkpoint", "num_input_tokens_seen", "total_flos")
@@ -113,7 +116,8 @@ class ElasticTrainer(Trainer):
             save_locally(self.accelerator, folder, write_to, self._outdated(run))
         else:
             with self.accelerator.mean.pinned():
-                write_once(dpsgd.init(), lambda: self.args.should_save, write)
+                if write_once(dpsgd.init(), lambda: self.args.should_save, write) is None:
+                    log.warning("%s may not be saved: this learner's mean is without the main process", folder)
         self._saved_step = state.global_step
         if trainer_state(best := run / f"checkpoint-{state.best_global_step}"):
             state.best_model_checkpoint = os.path.join(self._get_output_dir(trial), best.name)

@@ -157,10 +157,13 @@ class Checkpoint:
         is_requested = is_periodic or self._signals.wants_save or asked is Asked.END
         self._is_temporary = self._minutes == "auto" and not is_requested
         with self._signals.saving(), timeline.section("saving"):
-            if not run.local_checkpoints:
+            is_local = run.local_checkpoints
+            if not is_local:
                 with run.saving_mean():
-                    self._save(in_background=not asked)
-            elif not has_saved:
+                    has_writer = self._save(in_background=not asked) is not None
+                # If two learners cannot reach each other, all may have different means, of which none has a writer
+                is_local = not has_writer and run.can_save()
+            if is_local and not has_saved:
                 self._save_locally()
             if asked:
                 self._finish_writing()
