@@ -269,7 +269,11 @@ class Lifecycle:
             self.fail(SystemExit(self._exit_status))
         if self._exit_status or self._is_aborted or was_stopped:
             return  # to the others this is a death
-        if network.status.stage >= Stage.JOINING and (problem := self._finish()):
+        try:
+            problem = self._finish() if network.status.stage >= Stage.JOINING else None
+        except BaseException as error:  # Python would print it and exit with 0, which ends the job as a success
+            problem = f"{error!r} has interrupted its wait for the job's result"
+        if problem:
             self._exit(problem)
         if self.is_done():
             self._record.set(records.FINISHED)
