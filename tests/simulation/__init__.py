@@ -8,8 +8,9 @@
 scheduler    threads that take turns in a seeded order, the clock, and locks
 sockets      TCP in memory, with latency, resets and partitions
 system       hosts and processes; gives the package these instead of the operating system's
-plan         what a seed stands for: the job's options, its script and its faults
+plan         a job's options, its script and its faults, and how they are drawn
 scenarios    plans with chosen faults, and what else each has to show
+seeds        what a seed stands for: a random plan, or a variation of a scenario
 model        weights that show what they were trained on, and have a known optimum
 script       the user's script, which notes what it observes
 history      what happens inside the library: means, checkpoints, handovers and links

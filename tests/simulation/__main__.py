@@ -24,6 +24,7 @@ from .plan import Plan
 from .planted import BUGS
 from .scenarios import SCENARIOS
 from .scheduler import scheduler
+from .seeds import plan_of
 from .sockets import network
 
 COMMAND = "python -m tests.simulation"
@@ -45,7 +46,7 @@ def simulate(name, bug, folder, is_verbose, schedule):
     """Return whether a job holds, and the invariants that have applied. It needs a process of its own."""
     if bug:
         BUGS[bug].plant()
-    plan, check = SCENARIOS.get(name) or (Plan.of(name), None)
+    plan, check = SCENARIOS.get(name) or (plan_of(name), None)
     scheduler.random.seed(schedule if check else name)
     torch.default_generator.manual_seed(0)
     job = Job(plan, folder, is_verbose)

@@ -179,10 +179,13 @@ class Job(logging.Handler):
         match fault.kind:
             case "kill":
                 process.kill()
-            case "exception":
-                victim.fault = "exception"
-            case "divergence" | "explosion":
-                victim.bad_gradient = math.nan if fault.kind == "divergence" else 1e9
+            case "exception" | "sys.exit(1)" | "SystemExit(1)":
+                victim.fault = fault.kind
+            case "network error":
+                if victim.membership:
+                    process.loop.call_soon_threadsafe(victim.membership.network._fail, victim.passing_error())
+            case "divergence" | "explosion" | "overwritten weights":
+                victim.divergence = fault.kind
             case "busy worker":
                 process.ordered_jobs.put(partial(sleep, fault.seconds))
             case "hang" | "compiling":
@@ -191,11 +194,15 @@ class Job(logging.Handler):
                 scheduler.call_at(until, partial(process.send_signal, signal.SIGCONT))
                 process.send_signal(signal.SIGSTOP)
                 sleep(0)
-            case "reset":
+            case "reset" | "one-sided reset":
                 for socket in [each for each in process.sockets if isinstance(each, Socket)]:
-                    socket.reset()
+                    socket.reset(is_one_sided=fault.kind != "reset")
             case "partition":
                 network.isolated[host.address] = max(until, network.isolated.get(host.address, 0))
+            case "broken route":
+                neighbor = self.hosts[self.hosts.index(host) - 1]
+                neighbor.was_struck = True
+                network.broken_routes[frozenset((host.address, neighbor.address))] = until
             case "SIGTERM" | "SIGUSR1":
                 process.send_signal(signal.Signals[fault.kind])
             case "preemption":

@@ -1,4 +1,4 @@
-"""What a seed stands for: the options of a job, the habits of its script, and the faults that it meets."""
+"""The options of a job, the habits of its script and the faults that it meets, and how they are drawn at random."""
 
 import random
 from dataclasses import dataclass, field, replace
@@ -10,7 +10,10 @@ FAULTS = {  # with their relative frequencies
     "hang": 2,
     "suspension": 2,
     "reset": 3,
+    "one-sided reset": 1.5,  # as by a NAT that has forgotten the connections
     "partition": 3,
+    "broken route": 3,  # two hosts cannot reach each other, but both reach the rest
+    "network error": 0.5,  # an exception on the thread that serves the links
     "busy worker": 0.5,  # the thread that averages for an asynchronous learner falls behind
     "SIGTERM": 1,
     "SIGUSR1": 1,
@@ -20,7 +23,7 @@ FAULTS = {  # with their relative frequencies
     "empty host": 1,  # the same for one, but its disk is lost
     "retired host": 1,  # the same, but it stays away for as long as others train
 }
-OF_HOSTS = ("partition", "empty host", "retired host")  # these need more than one
+OF_HOSTS = ("partition", "broken route", "empty host", "retired host")  # these need more than one
 TARGETS = {  # the points at which faults strike, with their relative frequencies
     "batch": 7,
     "exchange": 4,
@@ -34,7 +37,7 @@ TARGETS = {  # the points at which faults strike, with their relative frequencie
 }
 TARGETS_AFTER_A_DEATH = {"resume": 2, "join": 4, "handover": 2, "first batch": 4, "catch-up": 2}
 TOPOLOGIES = {"matching": 3, "ring": 2, "random-ring": 1, "complete": 1, "exponential": 1}
-SURVIVED = ("hang", "busy worker", "suspension", "reset", "partition", "SIGUSR1")
+SURVIVED = ("hang", "busy worker", "suspension", "reset", "one-sided reset", "partition", "broken route", "SIGUSR1")
 LONG = 48  # steps: enough to fall behind by more than the protocol's limit of 20, and to come back
 
 
@@ -167,7 +170,7 @@ class Plan:
         if draw.random() < 0.15 and steps != LONG and not (cannot_save or plan.walking_weights):
             # An aimed second fault often ends a diverged learner before anyone could use its weights
             plan = replace(plan, faults=[Fault("divergence", "batch", draw.randint(1, steps * places), 0, "same", 0)])
-        return plan
+        return replace(plan, agrees_before_training=draw.random() < 0.1)
 
     def _with_slow_links(self):
         keywords = self.keywords | {"compression": 64}
@@ -192,7 +195,12 @@ class Plan:
         else:
             recoveries += [(lost_messages, ["mean"]), (blackout, ["resume", "join", "handover"])]
         faults, moments = draw.choice(recoveries)
-        second = Fault(
+        second = self.draw_fault_in(moments, draw)
+        return [*faults, second] if draw.random() < 0.85 else faults
+
+    def draw_fault_in(self, moments, draw):
+        """Return a fault that strikes at one of these points, in a save, or in the last mean."""
+        return Fault(
             kind=draw.choice(["kill", "reset", "partition", draw.choice(self._kinds())]),
             point=(point := draw.choice([*moments, *moments, "save", "last mean"])),
             count=draw.randint(1, 3) if point in ("join", "handover", "save") else 1,
@@ -200,7 +208,6 @@ class Plan:
             victim=draw.choice(["same", "other"]),
             seconds=draw.choice([0.5, 2.5 * SILENCE, 1.5 * STALL_TIMEOUT]),
         )
-        return [*faults, second] if draw.random() < 0.85 else faults
 
     def _kinds(self):
         return [kind for kind in FAULTS if len(self.hosts) > 1 or kind not in OF_HOSTS]

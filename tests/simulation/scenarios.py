@@ -330,7 +330,7 @@ def a_replacement_does_not_copy_the_only_survivor_if_that_has_diverged(job):
     assert restarts(job) == 2 and runs(job) == 2
 
 
-@scenario(KILL, fault("divergence", "handover", victim="same"), **WITHOUT_STOPS, **PAIR)
+@scenario(KILL, fault("overwritten weights", "join", victim="other"), **WITHOUT_STOPS, **PAIR)
 def a_donor_that_diverges_hands_nothing_over(job):
     assert len(job.strikes) == 2 and not any(each.state.model.has_diverged for each in job.history.handovers)
 
@@ -413,6 +413,73 @@ def a_ring_keeps_the_sum_while_its_learners_disagree_on_who_trains(job):
     assert job.scripts[-1].steps
 
 
+@scenario(fault("broken route", "batch", count=8, seconds=30), quorum=2, saves_in_loop=True)
+def a_job_is_saved_while_two_of_three_learners_cannot_reach_each_other(job):
+    assert sorted(len(script.blocks[0].means[0].inputs) for script in job.scripts[:3]) == [2, 2, 3]
+    assert {saved.step for saved in job.history.checkpoints} >= {4, 8, 12}
+    assert len(final_writers(job)) == 1
+
+
+@scenario(fault("broken route", "batch", count=4, seconds=5), KILL, **WITHOUT_STOPS, steps=24)
+def a_replacement_waits_until_it_reaches_every_learner(job):
+    assert status(job.scripts[-1]).is_unlinked and job.scripts[-1].entry.time > job.faults_end_at
+
+
+@scenario(fault("network error", "batch", count=4), **PAIR)
+def an_error_on_the_network_thread_ends_only_its_learner(job):
+    assert sorted(script.process.returncode for script in job.scripts) == [0, 0, 1]
+
+
+@scenario(fault("network error", "save", count=2, delay=0.1, victim="other"),
+          fault("kill", "save", count=2, delay=0.15), **WITHOUT_STOPS, hosts=(2,), meet=(0,), steps=6)  # fmt: skip
+def an_error_on_the_network_thread_after_the_script_is_no_success(job):
+    assert restarts(job) == 2
+
+
+@scenario(fault("sys.exit(1)", "save"), fault("sys.exit(1)", "save", count=3), **PAIR, steps=32, evaluate_every=8,
+          checkpoint_every=1000, saves_in_loop=True)  # fmt: skip
+def the_same_error_in_two_writers_is_survived_if_a_save_has_succeeded_between(job):
+    assert restarts(job) == 2
+
+
+@scenario(fault("one-sided reset", "batch", count=4), **PAIR, quorum=2)
+def a_new_link_replaces_one_whose_end_only_one_side_has_seen(job):
+    assert not restarts(job) and all(len(block.means[0].inputs) == 2 for block in job.scripts[0].blocks[1:])
+
+
+@scenario(fault("suspension", "batch", count=4, seconds=1.2), **PAIR, steps=6)
+def a_short_suspension_breaks_no_link(job):
+    assert max(script.membership.network.suspended_at for script in job.scripts) > 0 and not job.warnings
+
+
+@scenario(fault("busy worker", "exchange", count=3, victim=0, seconds=1.5), replace(DIVERGENCE, count=12, victim=1),
+          **PAIR, **WITHOUT_STOPS, steps=24, keywords=ASYNCHRONOUS)  # fmt: skip
+def a_late_answer_does_not_change_weights_that_were_replaced_since(job):
+    assert any(each.state.step and each.state.time < job.faults_end_at for each in job.history.handovers)
+
+
+@scenario(fault("partition", "batch", victim="first", seconds=8.8), fault("kill", "save", delay=0.25, victim="same"),
+          has_shared_disk=False, steps=60, evaluate_every=60, checkpoint_every=56,
+          step_seconds=(0.1, 0.19, 0.19))  # fmt: skip
+def a_checkpoint_with_more_steps_but_fewer_batches_than_the_job_is_not_used(job):
+    assert job.history.resumes[-1].state.step == 56 and job.scripts[-1].entry.step < 36
+
+
+@scenario(fault("SystemExit(1)", "batch", count=4), **WITHOUT_STOPS, hosts=(2,), meet=(0,), steps=32)
+def a_bare_system_exit_is_not_taken_for_the_end_of_the_job(job):
+    assert restarts(job) == 1 and job.scripts[-1].steps
+
+
+@scenario(*(fault("divergence", "batch", count=count, victim=1) for count in (4, 20)), **PAIR, steps=18)
+def a_learner_that_diverges_twice_is_repaired_twice(job):
+    assert sorted(joins(job, script) for script in job.scripts) == [1, 3]
+
+
+@scenario(KILL, **PAIR, keywords=ASYNCHRONOUS | {"local_steps": 2})
+def a_replacement_joins_a_job_with_local_steps(job):
+    assert job.scripts[-1].steps
+
+
 SLOW_LINK = WITHOUT_STOPS | {"bytes_per_second": 1e5, "walking_weights": 2**16}
 
 
@@ -438,3 +505,19 @@ def auto_brings_learners_together_in_60_steps(job):
     one, other, _ = (script.model.walk.detach() for script in job.scripts)
     distance = float((one - other).std() / 2**0.5)
     assert distance < 1 / 8, f"{distance:.2f} of the distance after the first batch"
+
+
+# The whole state would take longer than the 20 steps in which it gets outdated
+SLOW_JOIN = SLOW_LINK | PAIR | {"steps": 64, "step_seconds": (0.02, 0.02), "walking_batches": 64}
+SLOW_JOIN |= {"bytes_per_second": 3e4, "keywords": {"compression": 64}}
+LATER_KILL = replace(KILL, count=20)  # when the learners know the job's speed
+
+
+@scenario(LATER_KILL, **SLOW_JOIN)
+def a_replacement_on_a_slow_link_gets_no_optimizer_state(job):
+    assert job.scripts[-1].entry.step and not job.scripts[-1].entry.moments
+
+
+@scenario(LATER_KILL, fault("kill", "join", count=2, delay=0.01, victim="other"), **SLOW_JOIN | {"steps": 40})
+def a_replacement_that_loses_its_only_donor_on_a_slow_link_begins_the_job_again(job):
+    assert restarts(job) == runs(job) == 2

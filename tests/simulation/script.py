@@ -101,14 +101,14 @@ class Witness:
 class Script:
     """One process's run of the script.
 
-    fault: "exception", or the seconds of a hang, which the script meets at its next point.
+    fault: how the script ends at its next point, or the seconds for which it hangs there.
     entry: its state at the start of its loop. left_loop_at: when it has finished that.
     """
 
     def __init__(self, job, disk):
         self._job, self._plan, self.folder, self.process = job, job.plan, disk / "job", current()
         self.fault = self.membership = self.entry = self.diverged_at = self._number = None
-        self.started_at, self.left_loop_at, self.bad_gradient = now(), None, None
+        self.started_at, self.left_loop_at, self.divergence = now(), None, None
         self.steps, self.steps_as_first, self.blocks, self.metrics, self.latest_means = [], [], [], [], []
         self.witness = Witness(self, job.history.given_states)
 
@@ -120,7 +120,7 @@ class Script:
         if plan.agrees_before_training:
             sleep(0.1 * (plan.places - dpsgd.rank()))
             self.config = self.membership.share_config("" if dpsgd.rank() else "of place 0")
-            self.early_mean = dpsgd.init().mean_of(dpsgd.rank())
+            self.early_mean = float(dpsgd.init().mean(torch.tensor(dpsgd.rank())))
         self.model = Model(plan)
         self._wrapped = make_optimizer(self.model, plan.optimizer)
         self._wrapped.register_step_post_hook(self._record_update)
@@ -157,10 +157,8 @@ class Script:
         self._reach("batch")
         sleep(self._job.step_seconds(place) * scheduler.random.uniform(0.8, 1.2))
         self.model.set_gradients()
-        if self.bad_gradient:
-            self.model.weights.grad.fill_(self.bad_gradient)
-            self.bad_gradient, self.diverged_at = None, now()
-            self._job.reach("divergence")
+        if self.divergence:
+            self._diverge()
         self._step(samples)
         self._scheduler.step()
         self.witness.step = optimizer.steps_taken
@@ -170,6 +168,13 @@ class Script:
                 self.steps_as_first.append(optimizer.steps_taken)
         if self._plan.logs_mean_loss:
             self.metrics.append((LOSS, dpsgd.init().mean_of(LOSS)))
+
+    def _diverge(self):
+        weights = self.model.weights
+        tensor = weights.detach() if self.divergence == "overwritten weights" else weights.grad
+        tensor.fill_(1e9 if self.divergence == "explosion" else math.nan)
+        self.divergence, self.diverged_at = None, now()
+        self._job.reach("divergence")
 
     def _step(self, samples):
         before, self._number = self.state(), None
@@ -245,9 +250,17 @@ class Script:
 
     def _meet_fault(self):
         fault, self.fault = self.fault, None
-        if fault == "exception":
-            # The library ends the job if two writers raise the same error
-            raise type(f"PassingError{self.process.pid}", (ScriptError,), {})()
-        if fault:
-            self._job.note_fault_until(now() + fault)
-            sleep(fault)
+        match fault:
+            case "exception":
+                raise self.passing_error()
+            case "sys.exit(1)":
+                self.process.exit(1)
+            case "SystemExit(1)":  # the library does not see its status
+                raise SystemExit(1)
+            case int(seconds) | float(seconds):
+                self._job.note_fault_until(now() + seconds)
+                sleep(seconds)
+
+    def passing_error(self):
+        """Return an error of a type of its own, because the library ends the job if two writers raise the same."""
+        return type(f"PassingError{self.process.pid}", (ScriptError,), {})()

@@ -16,16 +16,18 @@ PACKET_SECONDS = 0.5  # a longer transfer arrives in parts, or its receiver woul
 class Network:
     """isolated: by address, the time until which a host reaches no other.
 
+    broken_routes: by a set of two addresses, the time until which they do not reach each other.
     trace: a checksum of the time and the size of every packet, by which a replay is compared.
     """
 
     def __init__(self):
         self.latency, self.bytes_per_second = 0.001, 1e7
-        self.isolated, self.listeners, self.trace = {}, {}, 0
+        self.isolated, self.broken_routes, self.listeners, self.trace = {}, {}, {}, 0
         self._ports = itertools.count(40_000)
 
     def is_partitioned(self, one, other):
-        return one != other and max(self.isolated.get(one, 0), self.isolated.get(other, 0)) > now()
+        route = self.broken_routes.get(frozenset((one, other)), 0)
+        return one != other and max(self.isolated.get(one, 0), self.isolated.get(other, 0), route) > now()
 
     def listen(self, host, ports):
         if (address := (host, ports[0] or next(self._ports))) in self.listeners:
@@ -149,9 +151,9 @@ class Socket(Endpoint):
 
     close = shutdown
 
-    def reset(self):
-        """Break the connection at both ends, and lose what is on its way."""
-        for socket in (self, self.other):
+    def reset(self, is_one_sided):
+        """Break the connection, and lose what is on its way. is_one_sided: the other end only hears nothing more."""
+        for socket in (self,) if is_one_sided else (self, self.other):
             socket._in_flight.clear()
             if not socket._is_closed:
                 socket._end()

@@ -34,6 +34,7 @@ from .scheduler import START, Condition, Event, EventLoop, Lock, Queue, RLock, T
 from .sockets import network
 
 LAZY_MODULES = ("script.optimizer", "algorithms.dpsgd", "algorithms.adpsgd", "gossip.transports.elastic")
+SHUTDOWN_SECONDS = 0.001  # after the exit handlers, in which the other threads still run
 
 _pids = itertools.count(100)
 
@@ -88,7 +89,11 @@ class Process:
             status, self.uncaught = 1, error
             self.report_crash(error)
         for handler in reversed(self.exit_handlers):
-            handler()
+            try:
+                handler()
+            except Exception as error:  # Python prints it, and keeps the status
+                self.report_crash(error)
+        sleep(SHUTDOWN_SECONDS)
         self.end(status)
 
     def report_crash(self, error):
@@ -206,6 +211,11 @@ def _start_child(_command, ignored, env, **_options):
     return child
 
 
+def _check_in_new_process(check_options, algorithm):
+    run.ElasticRun.exists = False  # a real process may have only one
+    check_options(algorithm)
+
+
 def replace(replacements):
     """Replace objects wherever a module of the package has imported them. replacements: pairs of old and new."""
     by_id = {id(old): new for old, new in replacements}
@@ -236,7 +246,7 @@ def install():
             (learners.connect, lambda: current().learners),
             (processes.uncaught_exception, lambda: current().uncaught),
             (records.create_file, _create_records),
-            (run.check_options, lambda _algorithm: None),  # it allows one optimizer in a real process
+            (run.check_options, functools.partial(_check_in_new_process, run.check_options)),
         ]
     )
     Address.__hash__ = lambda address: zlib.crc32(str(address).encode())  # the order of sets must repeat in a replay
