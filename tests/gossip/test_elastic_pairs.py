@@ -15,6 +15,7 @@ from support.simulated_pairs import COUNTERS, NUMEL, Job, learner_of_one_rank, p
 
 from horovod_dpsgd.gossip.async_pairs import elastic_pairs
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.async_pairs.learner_messages import Encode
 from horovod_dpsgd.gossip.async_pairs.pair_coding import LinkRate, PairCoding
 from horovod_dpsgd.gossip.async_pairs.pending import Corrections
 from horovod_dpsgd.gossip.codecs.codec import CopyCodec
@@ -413,3 +414,20 @@ def test_a_malformed_request_ends_its_link_and_not_the_learner(coding, caplog):
         until(lambda: peer.is_lost)
         step(exchanges[0][0])
         assert not weights.any() and "a message has" in caplog.text
+
+
+def test_an_error_in_coding_a_followers_part_is_raised_in_the_next_step(monkeypatch):
+    exchange = Job(monkeypatch, 0, "none", [0.1, 0.1], lambda *_: (1e9, 1e-4)).living[0].exchange
+    assert exchange._messages._carry_out(Encode(0, {}, []), {}) is None
+    with pytest.raises(KeyError, match="coding"), exchange.mixed():
+        pass
+
+
+def test_no_request_is_sent_once_the_process_has_begun_to_exit(monkeypatch):
+    job = Job(monkeypatch, 0, "none", [0.1, 0.1], lambda *_: (1e9, 1e-4))
+    job.run(1.05)
+    exchange = job.living[0].exchange
+    exchange.finish_messages()
+    job.sent.clear()
+    exchange._links._request(*exchange._links._peers, {"coding": exchange.coding.choose(LinkRate())})
+    assert not job.sent

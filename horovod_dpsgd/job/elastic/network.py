@@ -244,7 +244,7 @@ class Network(Discovery):
                 peer.link.interrupt()
 
     async def _beat(self) -> None:
-        for beat in itertools.count():
+        for beat in itertools.count():  # pragma: no branch
             with self.changed:
                 self.note_awake()
                 self.set_status(waits_for=[peer.status.place for peer in self._late()])

@@ -197,8 +197,8 @@ class Peer:
     def post(self, message: Message) -> int:
         """Send a message in the background, after those before it. Returns its number, for `has_sent`."""
         with self._changed:
-            if tag := message.header.get("tag"):
-                self.last_posted[tag[0]] = tuple(tag)
+            tag = tuple(message.header["tag"])
+            self.last_posted[tag[0]] = tag
             self._outbox.post(message)
             return self._outbox.posted
 

@@ -1,5 +1,7 @@
 """What needs a fixed group says so in an elastic job."""
 
+from unittest import mock
+
 import pytest
 import torch
 
@@ -21,6 +23,8 @@ def refused(words, call, *arguments, **keywords):
 
 refused("hierarchical", wrap, topology="hierarchical")
 refused("ranks_per_learner is 2", wrap, ranks_per_learner=2)
+with mock.patch.dict("os.environ", DPSGD_ALGO="ssgd"):
+    refused("DPSGD_ALGO=ssgd", wrap)
 optimizer = wrap()
 refused("a second", wrap)
 refused("join", optimizer.join)

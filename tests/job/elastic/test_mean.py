@@ -130,6 +130,16 @@ def test_two_that_cannot_reach_each_other_say_whose_mean_they_have(monkeypatch):
     assert [result.places for result in results] == [[0, 1], [0, 1, 2], [1, 2]] and all(map(is_right, results))
 
 
+def test_bad_weights_stay_out_although_two_cannot_reach_each_other(monkeypatch):
+    with Networks(3).add_training(3) as job:
+        monkeypatch.setattr(Network, "_connect_all", lambda *_: None)
+        job[0].training()[2].link.interrupt()
+        until(lambda: len(job[0].peers) == len(job[2].peers) == 1)
+        *reached, beyond = together(lambda network: average(network, counts=network is job[0]), job)
+    assert all(result.places == [0] and is_right(result) for result in reached)
+    assert beyond.places == [] and torch.equal(beyond.tensor, 4 * BASE)
+
+
 def test_those_that_reach_all_get_the_same_bits_although_two_others_have_no_link(monkeypatch):
     values = torch.randn(4, 1000, generator=torch.Generator().manual_seed(0))
     with Networks(4).add_training(4) as job:

@@ -3,6 +3,7 @@
 import asyncio
 import math
 import signal
+import sys
 import threading
 from concurrent.futures import TimeoutError
 from contextlib import nullcontext
@@ -18,7 +19,7 @@ from horovod_dpsgd.job.elastic import membership, mesh, records, tls
 from horovod_dpsgd.job.elastic.health import Health, Survey, survey
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.mean import mean
-from horovod_dpsgd.job.elastic.membership import Membership
+from horovod_dpsgd.job.elastic.membership import Membership, PlaceTaken
 from horovod_dpsgd.job.elastic.peer import JobOutcome, Stage, WeightState
 from horovod_dpsgd.job.elastic.timeouts import Tolerances
 from horovod_dpsgd.job.signals import DeferredSignals
@@ -350,3 +351,65 @@ def test_a_large_job_sends_its_tables_in_turn_and_adds_connections_when_it_needs
         assert not any(peer.urgent for peer in own.peers.values())
         together(lambda each: mean(each, lambda: torch.ones(3)), [own, *others])
         until(lambda: all(peer.urgent for peer in own.peers.values()))
+
+
+def test_a_large_job_sends_fewer_heartbeats(monkeypatch):
+    monkeypatch.setattr("horovod_dpsgd.job.elastic.network.HEARTBEAT_PEERS", 1)
+    with Networks(3).add_training(3) as (own, *_):
+        calls = []
+        with own.changed:
+            own._send_heartbeats, own._drop_silent = lambda: calls.append("heartbeat"), lambda: calls.append("tick")
+        until(lambda: len(calls) >= 3)
+    assert sorted(calls[:3]) == ["heartbeat", "tick", "tick"]
+
+
+def test_a_spare_learner_waits_for_a_free_place():
+    with Networks(2).add_training(2) as networks:
+        spare = networks.add()
+        until(lambda: len(spare.training()) == 2 and isinstance(spare.answers.get(networks.rendezvous), set))
+        member = in_thread(Membership, spare)
+        until(lambda: spare.status.waited > 0)
+        networks[1].close()
+        assert member.result(PATIENCE).place == 1
+
+
+def test_of_two_runs_the_less_trained_gives_up_a_place_that_both_have():
+    with Networks(2) as networks:
+        less, more = together(Membership, [networks.add(place=place) for place in range(2)])
+        for run_id, network in enumerate(networks, 1):
+            network.announce(place=0, stage=Stage.TRAINING, run_id=run_id, trained=100 * run_id)
+        until(lambda: all(any(peer.trains for peer in network.peers.values()) for network in networks))
+        more.check_place()
+        with pytest.raises(PlaceTaken, match="more training"):
+            less.check_place()
+
+
+def test_early_means_of_different_sizes_are_an_error():
+    with Networks(2) as networks:
+        first, second = together(Membership, [networks.add(place=place) for place in range(2)])
+        second.network.announce(offer=[1.0, 2.0])
+        with pytest.raises(MachineError, match="different sizes"):
+            first.early_mean([1.0])
+
+
+def test_a_learner_does_not_train_far_beyond_the_end_of_one_on_another_host():
+    with Networks(2).add_training(2) as (own, other):
+        own.tolerances = Tolerances.of(local_steps=1)
+        (lifecycle := Lifecycle(own)).note_step()
+        other.announce(stage=Stage.FINISHED, step=5)
+        until(lambda: not own.training())
+        own.note(step=25)
+        lifecycle.check()
+        own.note(step=26)
+        with pytest.raises(SystemExit, match="2"):
+            lifecycle.check()
+
+
+def test_the_exit_of_another_thread_is_not_that_of_the_script(monkeypatch):
+    monkeypatch.setattr(sys, "exit", sys.exit)  # which undoes `watch_exit`
+    with Networks(1).add_training(1) as (network,):
+        (lifecycle := Lifecycle(network)).note_step()
+        lifecycle.watch_exit()
+        assert in_thread(sys.exit, 1).exception(PATIENCE).code == 1
+        lifecycle.leave()
+        assert network.status.outcome == JobOutcome.SUCCEEDED

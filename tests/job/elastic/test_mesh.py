@@ -9,7 +9,7 @@ from support.elastic_jobs import PATIENCE
 from support.elastic_networks import Forwarder, Networks, in_thread, until
 
 from horovod_dpsgd.elastic.__main__ import free_address
-from horovod_dpsgd.job.elastic import mesh, network
+from horovod_dpsgd.job.elastic import mesh, network, records
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.options import Address, advertised
 
@@ -86,3 +86,25 @@ def test_a_newcomer_searches_out_of_turn_only_until_the_rendezvous_lists_it(monk
                 newcomer.answers[job.rendezvous] = listed
                 newcomer._discover_peers()
                 assert len(searches) == 1
+
+
+def test_a_replacement_keeps_the_name_that_its_host_has_taken_from_the_job(monkeypatch):
+    monkeypatch.setenv("DPSGD_RECORD", records.Record.new(records.create_file()).name)
+    with Networks(2, has_default_job=True).add_training(1) as job:
+        new = job.add(job="another --meet", listen="127.0.0.2")
+        until(lambda: new.peers)
+    with Networks(2, has_default_job=True) as restarted:
+        assert restarted.add(job="another --meet").options.job == "test"
+
+
+def test_two_learners_that_advertise_one_address_are_told_so(caplog):
+    with Networks(2).add_training(1) as job:
+        job.add(listen="127.0.0.2", advertise="127.0.0.1", ports=[job[0].address.port])
+        until(lambda: "give each its own --advertise" in caplog.text)
+        assert not job[0].peers
+
+
+def test_each_learner_names_the_setting_for_idle_connections_once(monkeypatch, caplog):
+    monkeypatch.setattr(mesh.tcp, "slows_down_when_idle", lambda _: True)
+    with Networks(2).add_training(2) as job:
+        assert caplog.text.count(f"{job[1].address}: {mesh.tcp.SLOW_START_ADVICE}") == 1

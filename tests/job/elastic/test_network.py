@@ -260,6 +260,7 @@ def test_a_bug_in_a_handler_is_raised_in_the_training_thread(job, caplog, bug, i
     peer.post_urgent({"tag": ["question"]}) if is_urgent else peer.post(Message({"tag": ["question"]}))
     with pytest.raises(bug, match="in the handler"):
         waiting.result(HUNG)
+    job[0]._fail(ZeroDivisionError())  # a later error must not hide the first
     with pytest.raises(bug):  # a learner that never waits notes its steps
         job[0].note(step=1)
     until(lambda: peer.is_lost and not job[0].peers)

@@ -20,3 +20,10 @@ def test_the_smaller_share_counts_and_a_malformed_one_ends_the_link(sent, agreed
             assert swap.shares == {1: agreed}
         else:
             until(lambda: swap.partners[1].is_lost)
+
+
+def test_weights_of_another_size_are_left_out(caplog):
+    with Networks(2).add_training(2) as (own, other):
+        Swap(other, WEIGHTS, [0], torch.ones(2), [0])
+        assert Swap(own, WEIGHTS, [0], torch.zeros(1), [1]).wait() == {}
+    assert "another size from learner 1" in caplog.text

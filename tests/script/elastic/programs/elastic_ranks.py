@@ -3,12 +3,14 @@
 With 0 epochs, rank 1 of learner 1 is first killed and then preempted, and the job ends when that learner is back.
 """
 
+import copy
 import json
 import os
 import signal
 import sys
 from pathlib import Path
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -50,6 +52,18 @@ class Owner:
 
     def load_state_dict(self, state):
         self.rank = state["rank"]
+
+
+def check_sharded_states(optimizer, model):
+    """Each rank loads its own shards of the optimizer's state. Other shards must be those of a module."""
+    saved, before = copy.deepcopy(optimizer.state_dict()), moments(optimizer)
+    optimizer.state[model[0].weight]["exp_avg"].add_(1)
+    optimizer.load_state_dict(saved)
+    assert torch.equal(moments(optimizer), before)
+    holder = Owner()
+    holder.rank = model[0].weight
+    with pytest.raises(TypeError, match="sharded tensors"):
+        optimizer.register_state(holder)
 
 
 def main(folder, wrapper, epochs, keywords):
@@ -103,6 +117,8 @@ def main(folder, wrapper, epochs, keywords):
         seen["loss"] = nn.functional.mse_loss(model(data.tensors[0]), data.tensors[1]).item()
     seen |= {"restored": whole(model.parameters()), "is_first": optimizer.is_first}
     torch.save(seen | {"mean_rank": dpsgd.init().mean_of(dpsgd.rank())}, folder / f"{dpsgd.rank()}.pt")
+    if wrapper == "fsdp":
+        check_sharded_states(optimizer, model)
     dist.destroy_process_group()
 
 

@@ -77,9 +77,10 @@ step()  # a round has just ended, after which learners are equal
 own, statistics = weights(), model[1].running_mean.clone()
 mean, mean_statistics = dpsgd.init().mean(own), dpsgd.init().mean(statistics)
 assert optimizer.consensus_distance() > 0
-with pytest.raises(KeyError), optimizer.averaged():  # noqa: PT012
-    torch.testing.assert_close([weights(), model[1].running_mean], [mean, mean_statistics])
-    raise KeyError
+for error in (KeyError, SystemExit):
+    with pytest.raises(error), optimizer.averaged():  # noqa: PT012
+        torch.testing.assert_close([weights(), model[1].running_mean], [mean, mean_statistics])
+        raise error(1)
 optimizer.consensus_distance()
 assert torch.equal(weights(), own)
 
@@ -94,6 +95,10 @@ optimizer.load_state_dict(saved[0])
 assert torch.equal(weights(), own) and torch.equal(plain.state[model[0].bias]["exp_avg"], moments)
 step()
 assert optimizer.steps_taken == 10
+
+# Up to version 0.3 the state of a follower had no weights
+optimizer.load_state_dict(plain.state_dict() if rank % 2 else saved[0])
+assert torch.equal(weights(), own)
 
 # What differs between ranks stays with its rank: a part of the optimizer's state, and the position in a stream
 plain.state[model[0].bias]["rows"], seen = torch.tensor([rank % 2.0]), []
