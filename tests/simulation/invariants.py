@@ -266,8 +266,7 @@ def jobs_resume_from_the_newest_checkpoint(job):
             oldest_step = newest.step - FAR_BEHIND * newest.is_local  # it prefers its own file of a local checkpoint
             yield state and state.step >= oldest_step, f"{script} does not load {newest.path.name}"
     for join in {join.run: join for join in reversed(job.history.joins)}.values():
-        is_fallback = any(step.after.time < join.time for step in join.script.steps)  # on outdated weights
-        if any(join.ready) and not is_fallback:
+        if any(join.ready):
             yield join.step >= max(join.ready), f"the job begins at step {join.step}, and others have {join.ready}"
 
 

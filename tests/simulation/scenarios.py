@@ -358,6 +358,21 @@ def all_resume_from_a_checkpoint_that_comes_late(job):
     assert (early.entry.step, late.entry.step) == (0, 30) and len(early.steps) < 20
 
 
+# A learner sleeps through the whole job, and wakes up beside a replacement that has the final checkpoint
+OVERSLEEPS = fault("suspension", "batch", count=5, victim=0, seconds=9), fault("kill", "last block", delay=0.01, victim=1)
+
+
+@scenario(*OVERSLEEPS, **PAIR, **WITHOUT_STOPS, steps=32)
+def a_learner_that_comes_with_the_final_checkpoint_writes_the_result(job):
+    assert [script.entry.step for script in final_writers(job)] == [job.plan.steps] and runs(job) == 1
+
+
+@scenario(*OVERSLEEPS, fault("power failure", "last block", delay=0.01, victim=2, seconds=9), **WITHOUT_STOPS, steps=32,
+          quorum=2)  # fmt: skip
+def outdated_weights_do_not_begin_the_job_again_if_a_later_checkpoint_has_come(job):
+    assert [script.entry.step for script in final_writers(job)] == [job.plan.steps] and runs(job) == 2
+
+
 FAST_PAIR = PAIR | WITHOUT_STOPS | {"steps": 64, "step_seconds": (0.05, 0.05), "keywords": ASYNCHRONOUS}
 SUSPENSION = fault("suspension", "batch", count=5, victim="same", seconds=3)
 

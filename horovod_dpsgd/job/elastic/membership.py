@@ -53,6 +53,7 @@ class Membership:
         self.lifecycle, self.health, self.count = Lifecycle(network), Health(network), BatchCount(network)
         self.probes, self._request_numbers = self.lifecycle.probes, itertools.count()
         self.averaged_with: list[int] = []
+        self._last_resume = 0  # the highest step from which another learner has resumed, even if it is lost since
         self.mean_index: Callable[[int], list[int]] = lambda step: [step]
         self.place = self._take_place()
         network.events.job = self.options.job
@@ -307,7 +308,8 @@ class Membership:
         """Return whether this learner is to accept its bad weights, because nobody can give it good ones.
 
         If all have diverged, that is the job's result. Outdated weights are as good as a checkpoint of their own step,
-        so they begin a new run there, which is never averaged with the old one. In any other case this learner exits.
+        so they begin a new run there, which is never averaged with the old one, unless another learner has a later
+        checkpoint. In any other case this learner exits.
         """
         network, lifecycle = self.network, self.lifecycle
         with network.changed:
@@ -316,7 +318,9 @@ class Membership:
                 return False
             if lifecycle.have_all_diverged():
                 return True
-            if own.has_diverged or own.step > self.health.outdated_since + network.tolerances.absence:
+            has_jumped = own.step > self.health.outdated_since + network.tolerances.absence
+            checkpoints = [self._last_resume, *(other.step for other in self._others() if other.stage == Stage.READY)]
+            if own.has_diverged or has_jumped or max(checkpoints) > own.step:
                 lifecycle.exit_to_resume()
             log.warning("learner %d finds no newer weights, and begins the job again at step %d", self.place, own.step)
             network.note(run_id=time.time_ns(), resumed=0)
@@ -328,7 +332,9 @@ class Membership:
 
     def is_superseded(self) -> bool:
         """Return whether another learner has resumed from a checkpoint that is ahead of this one."""
-        return self._resumed() > self.network.status.step
+        resumed = self._resumed()
+        self._last_resume = max(self._last_resume, resumed)
+        return resumed > self.network.status.step
 
     def follow_better_run(self) -> bool:
         """Return whether learners of another run have trained more. They are the donors until the next step."""

@@ -83,7 +83,9 @@ class WriterRole:
 
     def note_step(self, training: dict[int, Peer]) -> None:
         """Call it after a step, with the other training learners by place."""
-        statuses = [self._network.status, *(peer.status for peer in training.values())]
+        own = self._network.status
+        # Those behind the checkpoint from which this learner has resumed the job are about to join it anew
+        statuses = [own, *(peer.status for peer in training.values() if peer.status.step >= own.resumed)]
         self._others = training
         self._members = [Candidate.of(status) for status in statuses]
         self._quorum = 1  # after a step the quorum is that of the links, which `Lifecycle` waits for
