@@ -100,6 +100,16 @@ assert optimizer.steps_taken == 10
 optimizer.load_state_dict(plain.state_dict() if rank % 2 else saved[0])
 assert torch.equal(weights(), own)
 
+# Weights from an earlier step freeze nothing, since their sender may have yet to begin this epoch
+earlier = optimizer._run.state_part("weights", is_reduced=False) | {"step": 9}
+earlier["trained"]["requires_grad"].fill_(False)
+optimizer._run.load_weights(earlier)
+assert model[0].weight.requires_grad
+
+# All ranks report a checkpoint without a writer, and their leader remembers it until the next step
+optimizer._run.note_unsaved()
+assert rank % 2 or not dpsgd.init().membership.lifecycle.writer.wait_for_confirmation()
+
 # What differs between ranks stays with its rank: a part of the optimizer's state, and the position in a stream
 plain.state[model[0].bias]["rows"], seen = torch.tensor([rank % 2.0]), []
 with optimizer.checkpointing(sys.argv[1], every=1000):
