@@ -168,6 +168,10 @@ def pytest_configure(config):
     """Starts the servers that all workers of `pytest -n` share. Workers find them by environment variables."""
     config.addinivalue_line("markers", "costly: starts no job, but takes too long for --quick")
     if config.getoption("numprocesses", None):
+        try:  # learners share cores. Under this policy, one that wakes up to poll does not preempt one that computes
+            os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+        except OSError as error:  # some sandboxes have only the default policy
+            print(f"the tests take a little longer without SCHED_BATCH: {error}")
         for name in ["TESTS_PYTHON"] if config.getoption("quick") else PYTHONS:
             if name not in os.environ and PYTHONS[name].exists():
                 os.environ[name] = python_with_pytorch(name)
@@ -265,7 +269,7 @@ def horovodrun(loaded_python: str) -> Job:
 
 
 # Placements of learners on nodes, by number of learners. 0011: learners 0 and 1 on node 0, learners 2 and 3 on node 1
-PLACEMENTS = [["0"], ["000", "012"], ["0011"], ["00122"], slow(["0000"])]
+PLACEMENTS = [["0"], ["000", "012"], ["0011"], slow(["00122"]), slow(["0000"])]
 placements = pytest.mark.parametrize("placements", PLACEMENTS, ids="-".join)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 import torch
-from conftest import find_program, placements
+from conftest import find_program, placements, slow
 
 pytestmark = pytest.mark.mpi
 
@@ -32,7 +32,7 @@ def test_variants_of_dpsgd_match_their_equations(mpirun):
     assert mpirun(4, find_program("variants_match_reference.py"), "--nodes", "0011").stdout.count("equal") == 15
 
 
-@pytest.mark.parametrize("placements", [["0"], ["000", "011"]], ids="-".join)
+@pytest.mark.parametrize("placements", [["0"], ["011"], slow(["000"])], ids="-".join)
 def test_dpsgd_mixes_moments_as_the_weights(mpirun, placements):
     done = mpirun(len(placements[0]), find_program("moments_match_reference.py"), "--nodes", *placements)
     assert done.stdout.count("equal") == 8 * len(placements)

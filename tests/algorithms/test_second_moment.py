@@ -205,7 +205,7 @@ def in_a_job(request, launcher, what):
 
 @pytest.mark.mpi
 @pytest.mark.parametrize(
-    "launcher", ["torchrun", "elastic, asynchronous", slow("mpirun, asynchronous"), slow("elastic")]
+    "launcher", [slow("torchrun"), "elastic, asynchronous", slow("mpirun, asynchronous"), slow("elastic")]
 )
 def test_rare_classes_get_their_share_of_the_probability(request, launcher):
     result = in_a_job(request, launcher, "classes")

@@ -11,9 +11,10 @@ def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes):
     assert "kept" in mpirun(len(nodes), find_program("mixing_keeps_the_mean.py"), "--nodes", nodes).stdout
 
 
-def test_the_same_holds_under_torchrun(torchrun):
-    done = torchrun(3, find_program("mixing_keeps_the_mean.py"), "--nodes", "000", "011")
-    assert done.stdout.count("kept") == 2
+def test_the_same_holds_under_torchrun(torchrun, soak):
+    placements = ["000", "011"] if soak else ["011"]
+    done = torchrun(3, find_program("mixing_keeps_the_mean.py"), "--nodes", *placements)
+    assert done.stdout.count("kept") == len(placements)
     assert done.stderr.count("weights are exchanged by messages") == 1, done.stderr
 
 

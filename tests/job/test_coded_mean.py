@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import pytest
 import torch
-from conftest import find_program
+from conftest import find_program, slow
 from support.elastic_networks import Networks, together
 
 from horovod_dpsgd.job import coded_mean, codes
@@ -140,6 +140,6 @@ def test_a_chunk_arrives_rounded_whatever_the_first_request(bits):
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("launcher", ["mpirun", "torchrun"])
+@pytest.mark.parametrize("launcher", ["mpirun", slow("torchrun")])
 def test_a_fixed_group_sends_little_to_start_evaluate_save_and_resume(request, launcher, tmp_path):
     request.getfixturevalue(launcher)(4, find_program("fixed_slow_link.py"), tmp_path)

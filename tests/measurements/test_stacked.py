@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import torch
-from conftest import REPOSITORY, environment, python_with_pytorch
+from conftest import REPOSITORY, environment, python_with_pytorch, slow
 from torch import nn
 
 from benchmarks.stacked import __main__ as stacked_command
@@ -44,7 +44,7 @@ def stacked(task: str, output: Path, *words: str, status: int = 0) -> str:
     return done.stderr
 
 
-@pytest.mark.parametrize("task", TASKS)
+@pytest.mark.parametrize("task", [task if task.startswith("nlp") else slow(task) for task in TASKS])
 def test_stacked_runs_are_those_of_real_learners(mpirun, tmp_path, task):
     algorithms, small = TASKS[task]
     if "ssgd" in algorithms:

@@ -14,7 +14,7 @@ from simulation.scenarios import SCENARIOS
 pytestmark = pytest.mark.mpi
 
 COMMAND = ["-m", "tests.simulation"]
-QUICK_SEEDS, FIXED_SEEDS, NIGHTLY_SEEDS = 16, 50, 2000
+QUICK_SEEDS, FIXED_SEEDS, NIGHTLY_SEEDS = 8, 50, 2000
 NIGHTLY_PARTS = 4  # so that the workers of `pytest -n` share the seeds
 
 

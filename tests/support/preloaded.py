@@ -16,6 +16,7 @@ import os
 import runpy
 import socket
 import sys
+import weakref
 
 from benchmarks.harness.fork_server import ForkServer
 from horovod_dpsgd.elastic.startup.sitecustomize import write_whole_lines
@@ -36,6 +37,7 @@ def serve() -> list[str]:
     if importlib.util.find_spec("torchvision"):  # `make test-torch` has the library alone
         _load_training()
     _index_modules()
+    _skip_finalizers_at_exit()
     # Otherwise a learner's first garbage collection would write to all loaded objects, and so copy their memory
     gc.freeze()
     gc.enable()
@@ -52,7 +54,8 @@ def _load_library() -> None:
     import numpy.ma  # noqa: F401 (otherwise NumPy loads it in each learner)
     import pytest  # noqa: F401
     import torch._dynamo  # otherwise the first optimizer of each learner loads it
-    import torch.distributed.launcher  # noqa: F401
+    import torch.distributed.launcher
+    import torch.utils.serialization  # noqa: F401
 
     import horovod_dpsgd.script.optimizer  # noqa: F401
 
@@ -65,6 +68,12 @@ def _index_modules() -> None:
     """
     inspect.getmodule(inspect.currentframe())
     inspect.modulesbyfile["<frozen runpy>"] = "runpy"
+
+
+def _skip_finalizers_at_exit() -> None:
+    """Otherwise each learner would end by unregistering thousands of PyTorch's operators, one by one."""
+    for finalizer in list(weakref.finalize._registry):
+        finalizer.atexit = False
 
 
 def _load_training() -> None:
