@@ -359,7 +359,10 @@ def all_resume_from_a_checkpoint_that_comes_late(job):
 
 
 # A learner sleeps through the whole job, and wakes up beside a replacement that has the final checkpoint
-OVERSLEEPS = fault("suspension", "batch", count=5, victim=0, seconds=9), fault("kill", "last block", delay=0.01, victim=1)
+OVERSLEEPS = (
+    fault("suspension", "batch", count=5, victim=0, seconds=9),
+    fault("kill", "last block", delay=0.01, victim=1),
+)
 
 
 @scenario(*OVERSLEEPS, **PAIR, **WITHOUT_STOPS, steps=32)

@@ -413,3 +413,20 @@ def test_the_exit_of_another_thread_is_not_that_of_the_script(monkeypatch):
         assert in_thread(sys.exit, 1).exception(PATIENCE).code == 1
         lifecycle.leave()
         assert network.status.outcome == JobOutcome.SUCCEEDED
+
+
+def test_the_older_of_two_learners_keeps_a_place_that_both_have():
+    with Networks(2) as networks:
+        older, younger = together(Membership, [networks.add(place=place) for place in range(2)])
+        younger.network.announce(place=0)
+        until(lambda: all([peer.status.place for peer in network.peers.values()] == [0] for network in networks))
+        older.check_place()
+        with pytest.raises(PlaceTaken):
+            younger.check_place()
+
+
+def test_a_learner_that_is_first_only_after_it_has_skipped_a_save_cannot_succeed():
+    with Networks(1).add_training(1) as (network,):
+        (lifecycle := Lifecycle(network)).note_step()
+        lifecycle.writer.rely_on(None)
+        assert lifecycle.is_first() and lifecycle._finish() and network.status.outcome == JobOutcome.OPEN
