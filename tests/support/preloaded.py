@@ -54,8 +54,7 @@ def _load_library() -> None:
     import numpy.ma  # noqa: F401 (otherwise NumPy loads it in each learner)
     import pytest  # noqa: F401
     import torch._dynamo  # otherwise the first optimizer of each learner loads it
-    import torch.distributed.launcher
-    import torch.utils.serialization  # noqa: F401
+    import torch.distributed.launcher  # noqa: F401
 
     import horovod_dpsgd.script.optimizer  # noqa: F401
 
