@@ -93,4 +93,7 @@ def test_the_default_recipe_takes_the_options_of_the_papers(options):
 @pytest.mark.slow
 def test_the_default_recipe_learns_mnist(loaded_python):
     lines = run([loaded_python, str(find_program("default_recipe.py")), "1,16", "2"], HUNG, 0).stdout.splitlines()
-    assert [float(line.split()[-1]) <= 3.5 for line in lines] == [True] * 4
+    errors = [float(line.split()[-1]) for line in lines]
+    ssgd, dpsgd = errors[:2], errors[2:]
+    assert max(dpsgd) <= 3.5, lines
+    assert max(ssgd) < 10, "SSGD ends at 3 to 5 % (results/recipes.md), unless it collapses"
