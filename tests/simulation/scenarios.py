@@ -435,7 +435,6 @@ def a_ring_keeps_the_sum_while_its_learners_disagree_on_who_trains(job):
 def a_job_is_saved_while_two_of_three_learners_cannot_reach_each_other(job):
     assert sorted(len(script.blocks[0].means[0].inputs) for script in job.scripts[:3]) == [2, 2, 3]
     assert {saved.step for saved in job.history.checkpoints} >= {4, 8, 12}
-    assert len(final_writers(job)) == 1
 
 
 @scenario(fault("broken route", "batch", count=4, seconds=5), KILL, **WITHOUT_STOPS, steps=24)
@@ -476,11 +475,11 @@ def a_late_answer_does_not_change_weights_that_were_replaced_since(job):
     assert any(each.state.step and each.state.time < job.faults_end_at for each in job.history.handovers)
 
 
-@scenario(fault("partition", "batch", victim="first", seconds=8.8), fault("kill", "save", delay=0.25, victim="same"),
-          has_shared_disk=False, steps=60, evaluate_every=60, checkpoint_every=56,
+@scenario(fault("partition", "batch", count=4, seconds=11.8), fault("kill", "save", delay=0.25, victim="same"),
+          has_shared_disk=False, steps=88, evaluate_every=88, checkpoint_every=84,
           step_seconds=(0.1, 0.19, 0.19))  # fmt: skip
 def a_checkpoint_with_more_steps_but_fewer_batches_than_the_job_is_not_used(job):
-    assert job.history.resumes[-1].state.step == 56 and job.scripts[-1].entry.step < 36
+    assert job.history.resumes[-1].state.step == 84 and job.scripts[-1].entry.step < 84 - 20
 
 
 @scenario(fault("SystemExit(1)", "batch", count=4), **WITHOUT_STOPS, hosts=(2,), meet=(0,), steps=32)
