@@ -121,20 +121,22 @@ def test_after_several_deaths_each_has_the_mean_that_it_reports(monkeypatch, soa
         )
 
 
+def cut_first_from_last(job, monkeypatch):
+    monkeypatch.setattr(Network, "_connect_all", lambda *_: None)
+    job[0].training()[len(job) - 1].link.interrupt()
+    until(lambda: len(job[0].peers) == len(job[-1].peers) == len(job) - 2)
+
+
 def test_two_that_cannot_reach_each_other_say_whose_mean_they_have(monkeypatch):
     with Networks(3).add_training(3) as job:
-        monkeypatch.setattr(Network, "_connect_all", lambda *_: None)
-        job[0].training()[2].link.interrupt()
-        until(lambda: len(job[0].peers) == len(job[2].peers) == 1)
+        cut_first_from_last(job, monkeypatch)
         results = together(average, job)
     assert [result.places for result in results] == [[0, 1], [0, 1, 2], [1, 2]] and all(map(is_right, results))
 
 
 def test_bad_weights_stay_out_although_two_cannot_reach_each_other(monkeypatch):
     with Networks(3).add_training(3) as job:
-        monkeypatch.setattr(Network, "_connect_all", lambda *_: None)
-        job[0].training()[2].link.interrupt()
-        until(lambda: len(job[0].peers) == len(job[2].peers) == 1)
+        cut_first_from_last(job, monkeypatch)
         *reached, beyond = together(lambda network: average(network, counts=network is job[0]), job)
     assert all(result.places == [0] and is_right(result) for result in reached)
     assert beyond.places == [] and torch.equal(beyond.tensor, 4 * BASE)
@@ -143,9 +145,7 @@ def test_bad_weights_stay_out_although_two_cannot_reach_each_other(monkeypatch):
 def test_those_that_reach_all_get_the_same_bits_although_two_others_have_no_link(monkeypatch):
     values = torch.randn(4, 1000, generator=torch.Generator().manual_seed(0))
     with Networks(4).add_training(4) as job:
-        monkeypatch.setattr(Network, "_connect_all", lambda *_: None)
-        job[0].training()[3].link.interrupt()
-        until(lambda: len(job[0].peers) == len(job[3].peers) == 2)
+        cut_first_from_last(job, monkeypatch)
         _, one, other, _ = together(lambda network: means.mean(network, values[network.status.place].clone), job)
     assert one.places == other.places == [0, 1, 2, 3] and torch.equal(one.tensor, other.tensor)
 
