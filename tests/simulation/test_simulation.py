@@ -38,8 +38,9 @@ def test_the_invariants_hold_and_none_is_rare(loaded_python):
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(NIGHTLY_PARTS))
 def test_new_seeds_every_day(loaded_python, part):
-    first = NIGHTLY_SEEDS * datetime.date.today().toordinal()
-    assert_all_hold(loaded_python, range(first + part, first + NIGHTLY_SEEDS, NIGHTLY_PARTS))
+    count = NIGHTLY_SEEDS // NIGHTLY_PARTS  # consecutive seeds, so that each part has every kind of plan
+    first = NIGHTLY_SEEDS * datetime.date.today().toordinal() + part * count
+    assert_all_hold(loaded_python, range(first, first + count))
 
 
 def test_scenarios(loaded_python):
