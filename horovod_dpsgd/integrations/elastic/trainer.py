@@ -117,7 +117,7 @@ class ElasticTrainer(Trainer):
         else:
             with self.accelerator.mean.pinned():
                 if write_once(dpsgd.init(), lambda: self.args.should_save, write) is None:
-                    log.warning("%s may not be saved: this learner's mean is without the main process", folder)
+                    log.warning("%s may not be saved: this learner could not average with the main process", folder)
         self._saved_step = state.global_step
         if trainer_state(best := run / f"checkpoint-{state.best_global_step}"):
             state.best_model_checkpoint = os.path.join(self._get_output_dir(trial), best.name)

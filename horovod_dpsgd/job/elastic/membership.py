@@ -308,8 +308,8 @@ class Membership:
         """Return whether this learner is to accept its bad weights, because nobody can give it good ones.
 
         If all have diverged, that is the job's result. Outdated weights are as good as a checkpoint of their own step,
-        so they begin a new run there, which is never averaged with the old one, unless another learner has a later
-        checkpoint. In any other case this learner exits.
+        so they begin a new run there, unless another learner has a later checkpoint. That run is never averaged with
+        the old one. In any other case this learner exits.
         """
         network, lifecycle = self.network, self.lifecycle
         with network.changed:
@@ -331,7 +331,10 @@ class Membership:
         return max((peer.status.resumed for peer in self.network.training().values()), default=0)
 
     def is_superseded(self) -> bool:
-        """Return whether another learner has resumed from a checkpoint that is ahead of this one."""
+        """Return whether another learner has resumed from a checkpoint that is ahead of this one.
+
+        It also notes that checkpoint's step for `fall_back`.
+        """
         resumed = self._resumed()
         self._last_resume = max(self._last_resume, resumed)
         return resumed > self.network.status.step

@@ -84,7 +84,7 @@ class WriterRole:
     def note_step(self, training: dict[int, Peer]) -> None:
         """Call it after a step, with the other training learners by place."""
         own = self._network.status
-        # Those behind the checkpoint from which this learner has resumed the job are about to join it anew
+        # If this learner has resumed the job from a later checkpoint, others must catch up before they can write
         statuses = [own, *(peer.status for peer in training.values() if peer.status.step >= own.resumed)]
         self._others = training
         self._members = [Candidate.of(status) for status in statuses]
