@@ -47,7 +47,9 @@ def test_deaths_in_saving_change_neither_training_nor_result(loaded_python, tmp_
         )
 
 
-@pytest.mark.parametrize(("name", "numbered"), [("accelerate", False), ("accelerate", True), ("transformers", False)])
+@pytest.mark.parametrize(
+    ("name", "numbered"), [slow("accelerate", False), ("accelerate", True), ("transformers", False)]
+)
 def test_fewer_places_train_the_remaining_epochs(loaded_python, tmp_path, name, numbered):
     if name == "transformers":
         pytest.importorskip("transformers.trainer_jit_checkpoint")

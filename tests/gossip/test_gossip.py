@@ -13,7 +13,8 @@ def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes):
 
 def test_the_same_holds_under_torchrun(torchrun, soak):
     placements = ["000", "011"] if soak else ["011"]
-    done = torchrun(3, find_program("mixing_keeps_the_mean.py"), "--nodes", *placements)
+    topologies = [] if soak else ["--topologies", "matching", "ring", "hierarchical"]
+    done = torchrun(3, find_program("mixing_keeps_the_mean.py"), "--nodes", *placements, *topologies)
     assert done.stdout.count("kept") == len(placements)
     assert done.stderr.count("weights are exchanged by messages") == 1, done.stderr
 
@@ -56,7 +57,7 @@ def test_many_exchanges_in_place_are_never_stale(no_torn_reads, n, topology, exc
     no_torn_reads(n, exchanges, topology, 1031, longer=250)
 
 
-@pytest.mark.parametrize(("n", "topology"), [(3, "matching"), (4, "random-ring")])  # their partners change
+@pytest.mark.parametrize(("n", "topology"), [(3, "matching"), slow(4, "random-ring")])  # their partners change
 def test_exchanges_of_32_mb_in_place_are_never_torn(no_torn_reads, n, topology):
     """The vectors are long. If learners did not wait for each other, they would overwrite weights during a read."""
     no_torn_reads(n, 20 * n, topology, 4_000_000, longer=20)

@@ -6,6 +6,7 @@ import math
 
 import pytest
 import torch
+from conftest import slow
 from torch import nn
 
 from horovod_dpsgd import topology
@@ -100,7 +101,7 @@ def test_a_share_removes_nearly_as_much_as_an_exact_average():
     assert job.distance() ** 2 < 0.15 * before**2
 
 
-@pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.8), (0, 0.97, 1.03), (-0.9, 0.97, 1.03)])
+@pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.8), (0, 0.97, 1.03), slow(-0.9, 0.97, 1.03)])
 @pytest.mark.costly
 def test_extrapolation_keeps_learners_closer_with_momentum_and_does_no_harm_without(momentum, least, most):
     distances = [Job(ratio=64, extrapolates=extrapolates).train(120, momentum) for extrapolates in (True, False)]

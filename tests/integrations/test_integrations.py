@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 import torch
-from conftest import REPOSITORY, find_program, slow
+from conftest import REPOSITORY, find_program
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.integrations import process_group, warn_if_older
@@ -130,7 +130,8 @@ def test_frameworks_get_the_cpu_only_without_any_accelerator(has_xpu, backend):
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("example", ["huggingface_accelerate", slow("lightning_trainer")])
+@pytest.mark.slow  # the tests above run the examples, and platforms/test_simulated_gpu.py the frameworks without MPI
+@pytest.mark.parametrize("example", ["huggingface_accelerate", "lightning_trainer"])
 def test_examples_train_without_mpi(torchrun, tmp_path, example):
     pytest.importorskip("accelerate")
     pytest.importorskip("lightning")

@@ -25,8 +25,12 @@ pytestmark = [
 FAULTS = [fault if fault.kind == "stop" else replace(fault, stall=0) for fault in faults.FAULTS]
 SOAK = REPOSITORY / "tests/reliability/soak.py"
 STOPPED = "stopped (SIGSTOP), DPSGD"
-# In the first, Horovod's threads keep both cores busy. training/test_checkpoint.py also kills learners as the others do
-SLOW = ("stopped (SIGSTOP), SSGD", "killed in forward, DPSGD", "killed in forward, SSGD")
+SLOW = (  # each has a short form
+    "stopped (SIGSTOP), SSGD",  # job/test_shutdown.py
+    "killed in forward, DPSGD",  # training/test_checkpoint.py
+    "killed in forward, SSGD",  # training/test_checkpoint.py
+    "a data loader's worker dies",  # cv/test_cv.py
+)
 # Two are enough, as horovodrun becomes mpirun: one learner that is killed, and one that exits
 UNDER_HOROVODRUN = ("killed in the exchange, DPSGD", "an exception")
 
@@ -69,7 +73,7 @@ def test_under_horovodrun(loaded_python, tmp_path, name):
     check(fault, faults.inject(fault, tmp_path, horovodrun=True, python=loaded_python))
 
 
-@pytest.mark.parametrize("algo", ["dpsgd", "adpsgd"])
+@pytest.mark.parametrize("algo", ["dpsgd", slow("adpsgd")])
 def test_sixteen_learners_on_few_cores_neither_stall_nor_grow(mpirun, tmp_path, algo, soak):
     """A short form of `python -m benchmarks.reliability --only soak`."""
     options = ["--minutes", 2 if soak else 0.05, "--delay", 0.01, "--algo", algo]

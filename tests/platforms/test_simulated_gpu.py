@@ -103,8 +103,9 @@ def test_the_simulator_notices_mistakes(loaded_python, tmp_path, mistake, status
     assert message in run([loaded_python, str(KERNELS), str(script)], HUNG, status).stderr
 
 
-def test_weights_are_staged_through_main_memory_under_mpirun(mpirun):
-    options = ("--device", "cuda", "--nodes", "001")
+def test_weights_are_staged_through_main_memory_under_mpirun(mpirun, soak):
+    options = ["--device", "cuda", "--nodes", "001"]
+    options += [] if soak else ["--topologies", "matching", "hierarchical"]
     assert "kept" in mpirun(3, *COMPUTING, find_program("mixing_keeps_the_mean.py"), *options).stdout
 
 

@@ -5,7 +5,7 @@ import json
 import re
 
 import pytest
-from conftest import REPOSITORY, find_program, slow
+from conftest import REPOSITORY, find_program
 
 
 @pytest.mark.mpi
@@ -29,14 +29,13 @@ JOBS = {
     "two_nodes": ("mpirun", 3, "--nodes", "011"),
     "torchrun": ("torchrun", 2),
 }
-# The jobs in which a module's checks run without --soak. Those about how learners communicate run with and without MPI,
-# as do the modules that are not listed.
+# The jobs in which a module's checks run without --soak. Modules that are not listed are about how learners wait for
+# each other, and run with and without MPI.
 WITH_AND_WITHOUT_MPI = ("two_nodes", "torchrun")
 USUAL_JOBS = {
-    **dict.fromkeys(("following", "frozen", "memory", "models", "optimizers"), ("one_node",)),
-    **dict.fromkeys(("compression", "rescaling"), ("two_nodes",)),
-    **dict.fromkeys(("promise", "with_ddp"), ("torchrun",)),
-    **dict.fromkeys(("messages", "random_loops", "weights"), ("one_node", "torchrun")),
+    **dict.fromkeys(("following", "frozen", "memory", "models", "optimizers", "weights"), ("one_node",)),
+    **dict.fromkeys(("compression", "option_matrix", "rescaling"), ("two_nodes",)),
+    **dict.fromkeys(("messages", "promise", "random_loops", "with_ddp"), ("torchrun",)),
 }
 LONG_CHECKS = ("option_matrix.every_combination",)  # only with --soak
 ENOUGH = 3  # checks that fail in a job, before the others are given up
@@ -46,11 +45,14 @@ def cases():
     started = set()
     for check, job in itertools.product(CHECKS, JOBS):
         module = check.partition(".")[0]
-        if job in USUAL_JOBS.get(module, WITH_AND_WITHOUT_MPI) and check not in LONG_CHECKS:
-            yield pytest.param(check, job, marks=[pytest.mark.follows] if job in started else [])
-            started.add(job)
-        elif module != "with_ddp":
-            yield slow(check, job)
+        is_slow = job not in USUAL_JOBS.get(module, WITH_AND_WITHOUT_MPI) or check in LONG_CHECKS
+        if is_slow and module == "with_ddp":
+            continue
+        marks = [pytest.mark.slow] if is_slow else []
+        if (job, is_slow) in started:
+            marks.append(pytest.mark.follows)
+        started.add((job, is_slow))
+        yield pytest.param(check, job, marks=marks)
 
 
 @pytest.mark.mpi

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 import torch
-from conftest import HUNG, REPOSITORY, environment, error_line, find_program, run
+from conftest import HUNG, REPOSITORY, environment, error_line, find_program, run, slow
 
 from benchmarks.paper.landscape.solutions import open_runs
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -34,7 +34,7 @@ def exported(python, folder):
     return torch.load(folder / "model.pt")
 
 
-@pytest.mark.parametrize("ranks", [1, 2])
+@pytest.mark.parametrize("ranks", [slow(1), 2])
 def test_without_faults_the_model_is_that_of_a_fixed_group(elastic, torchrun, loaded_python, learners, tmp_path, ranks):
     keys = ("accumulate=2", "clip_norm=0.3", "momentum=0.5", f"ranks_per_learner={ranks}")
     words = [TRAIN, *SHORT, "--warmup=5", *(f"--set={key}" for key in keys), "--output"]

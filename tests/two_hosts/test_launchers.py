@@ -30,10 +30,17 @@ def mpirun_hosts(each: int = 2) -> list[str]:
     return ["-ppn", str(each), "-hosts", "host1,host2"] if is_mpich() else ["-H", f"host1:{each},host2:{each}"]
 
 
-def test_plain_mpirun_starts_learners_on_both_hosts(soak):
+def test_plain_mpirun_finds_the_python_of_this_environment_on_both_hosts():
     """`python` has no path. The other host must find that of this environment, not that of the system."""
+    code = "import socket, sys; sys.stdout.write(f'{socket.gethostname()} {sys.prefix}\\n')"
+    done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), "python", "-c", code], timeout=HUNG)
+    assert sorted(done.stdout.splitlines()) == [f"host1 {sys.prefix}", f"host2 {sys.prefix}"], done.stderr
+
+
+@pytest.mark.slow  # each learner loads PyTorch. test_training.py has Horovod on both hosts
+def test_plain_mpirun_starts_learners_on_both_hosts():
     pytest.importorskip("horovod")
-    each, n = (2, 4) if soak else (1, 2)
+    each, n = 2, 4
     done = run_on_host1(["mpirun", "-np", str(n), *mpirun_hosts(each), "python", WHO_IS_WHERE], timeout=HUNG)
     end = f"with {each} there, sum {sum(range(n))}, {sys.prefix}"
     expected = [f"learner {rank} of {n} on host{1 + rank // each} {end}" for rank in range(n)]

@@ -70,7 +70,10 @@ def without_memory(learners, parameters, graph):
     return exchange
 
 
-ALL, SUMS = tuple(topology.TOPOLOGIES), ("complete", "hierarchical")
+parser = problems.parser()
+parser.add_argument("--topologies", nargs="+", default=topology.TOPOLOGIES, help="for the exchanges that take any")
+given = parser.parse_args()
+ALL, SUMS = tuple(given.topologies), ("complete", "hierarchical")
 # How each exchange is made, the largest error allowed, and the topologies it is tested with. "by partners" has only
 # those for which `create` chooses another exchange.
 EXCHANGES = {
@@ -196,4 +199,4 @@ def check(learners: Learners) -> None:
         print("kept")
 
 
-problems.on_each(problems.parser().parse_args().nodes, check)
+problems.on_each(given.nodes, check)
