@@ -95,5 +95,5 @@ def test_the_default_recipe_learns_mnist(loaded_python):
     lines = run([loaded_python, str(find_program("default_recipe.py")), "1,16", "2"], HUNG, 0).stdout.splitlines()
     errors = [float(line.split()[-1]) for line in lines]
     ssgd, dpsgd = errors[:2], errors[2:]
-    assert max(dpsgd) <= 3.5, lines
-    assert max(ssgd) < 10, "SSGD ends at 3 to 5 % (results/recipes.md), unless it collapses"
+    assert [error <= 3.5 for error in dpsgd] == [True, True], lines
+    assert all(error < 10 for error in ssgd), "SSGD ends at 3 to 5 % (results/recipes.md), unless it collapses"

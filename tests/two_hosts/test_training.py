@@ -78,10 +78,10 @@ def test_a_job_whose_window_is_refused_sends_messages(loaded_python):
 
 @pytest.mark.parametrize(
     ("topology", "exchanges", "numel"),
-    [("random-ring", 1000, 1031), ("matching", 40, 600_003), ("complete", 40, 500_003)],  # the second is no packet
+    [("random-ring", 2000, 1031), ("matching", 80, 600_003), ("complete", 80, 500_003)],  # the second is no packet
 )
 def test_exchanges_between_hosts_are_never_torn_or_stale(loaded_python, soak, topology, exchanges, numel):
-    program = [str(find_program("no_torn_reads.py")), str(exchanges * (20 if soak else 1)), topology, str(numel)]
+    program = [str(find_program("no_torn_reads.py")), str(exchanges * (10 if soak else 1)), topology, str(numel)]
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, *program], timeout=3600)
     output = f"{mpi_library()}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
     assert "one-sided MPI, none torn or stale" in done.stdout, output
