@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 import torch
+from conftest import slow
 from torch import nn, optim
 
 from benchmarks.stacked.learners import SimulatedLearners
@@ -168,12 +169,12 @@ def on_a_quadratic(curvatures, steps, is_slow=True, beta_1=0.9, noise=0.0, **mix
     return torch.stack(history)
 
 
-@pytest.mark.parametrize("beta_1", [pytest.param(0.0, marks=pytest.mark.slow), 0.9, slow_momentum.MAX_BETA_1])
+@pytest.mark.parametrize("beta_1", [slow(0.0), 0.9, slow_momentum.MAX_BETA_1])
 @pytest.mark.costly
 def test_it_is_stable_on_a_quadratic_wherever_plain_dpsgd_is(beta_1):
     curvatures = torch.logspace(-1.7, 2.5, 40)  # times the learning rate
-    plain, slow = (on_a_quadratic(curvatures, 250, is_slow, beta_1).abs().amax(1) for is_slow in (False, True))
-    was_stable, is_stable = ((sizes.amax(0) < 2) & (sizes[-20:].amax(0) < 0.7) for sizes in (plain, slow))
+    both = (on_a_quadratic(curvatures, 250, is_slow, beta_1).abs().amax(1) for is_slow in (False, True))
+    was_stable, is_stable = ((sizes.amax(0) < 2) & (sizes[-20:].amax(0) < 0.7) for sizes in both)
     assert is_stable[curvatures < 1].all() and is_stable[was_stable].all() and is_stable.sum() > was_stable.sum()
 
 

@@ -130,7 +130,7 @@ def test_frameworks_get_the_cpu_only_without_any_accelerator(has_xpu, backend):
 
 
 @pytest.mark.mpi
-@pytest.mark.slow  # the tests above run the examples, and platforms/test_simulated_gpu.py the frameworks without MPI
+@pytest.mark.slow  # the tests above run the examples with MPI. platforms/test_simulated_gpu.py covers torchrun
 @pytest.mark.parametrize("example", ["huggingface_accelerate", "lightning_trainer"])
 def test_examples_train_without_mpi(torchrun, tmp_path, example):
     pytest.importorskip("accelerate")

@@ -25,7 +25,7 @@ pytestmark = [
 FAULTS = [fault if fault.kind == "stop" else replace(fault, stall=0) for fault in faults.FAULTS]
 SOAK = REPOSITORY / "tests/reliability/soak.py"
 STOPPED = "stopped (SIGSTOP), DPSGD"
-SLOW = (  # each has a short form
+SLOW = (  # only with --soak, because the file beside each has a cheaper test of the same fault
     "stopped (SIGSTOP), SSGD",  # job/test_shutdown.py
     "killed in forward, DPSGD",  # training/test_checkpoint.py
     "killed in forward, SSGD",  # training/test_checkpoint.py

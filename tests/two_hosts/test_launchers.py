@@ -37,7 +37,7 @@ def test_plain_mpirun_finds_the_python_of_this_environment_on_both_hosts():
     assert sorted(done.stdout.splitlines()) == [f"host1 {sys.prefix}", f"host2 {sys.prefix}"], done.stderr
 
 
-@pytest.mark.slow  # each learner loads PyTorch. test_training.py has Horovod on both hosts
+@pytest.mark.slow  # each learner loads PyTorch. test_training.py has a cheaper test of Horovod on both hosts
 def test_plain_mpirun_starts_learners_on_both_hosts():
     pytest.importorskip("horovod")
     each, n = 2, 4

@@ -71,7 +71,7 @@ def without_memory(learners, parameters, graph):
 
 
 parser = problems.parser()
-parser.add_argument("--topologies", nargs="+", default=topology.TOPOLOGIES, help="for the exchanges that take any")
+parser.add_argument("--topologies", nargs="+", default=topology.TOPOLOGIES, help="to use where any topology works")
 given = parser.parse_args()
 ALL, SUMS = tuple(given.topologies), ("complete", "hierarchical")
 # How each exchange is made, the largest error allowed, and the topologies it is tested with. "by partners" has only
