@@ -74,17 +74,17 @@ demo: env
 	$(MNIST) --algo dpsgd --output runs/demo/dpsgd
 	$(IN_VENV) horovod-dpsgd report runs/demo/ssgd runs/demo/dpsgd
 	@echo "This is one seed, and rounding can change it. results/first-comparison has 30"
-	$(IN_VENV) python -m benchmarks.comparison demo --output runs/demo
+	$(IN_VENV) python -m benchmarks.measurements.comparison demo --output runs/demo
 	@echo "The figure is runs/demo/comparison.png"
 
 # A small transformer's loss over the learning rate. The text is Python's standard library: no download.
 demo-rates: env
 	mkdir -p runs/demo && rm -f runs/demo/losses.jsonl
 	$(IN_VENV) cat "$$(python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')"/*.py > runs/demo/train.txt
-	$(IN_VENV) python -m benchmarks.stacked --recipe benchmarks/nlp/recipes/novels-cpu.yaml --device cpu \
+	$(IN_VENV) python -m benchmarks.measurements.stacked --recipe benchmarks/nlp/recipes/novels-cpu.yaml --device cpu \
 	    --data-dir runs/demo --set task=text --set max_steps=200 --set warmup=50 --set eval_every=0 --at-once 1 \
 	    --vary lr=0.0015,0.004,0.012 --vary 'algo=ssgd,dpsgd rescale_updates=true' --output runs/demo/losses.jsonl
-	$(IN_VENV) python -m benchmarks.stacked.summary runs/demo/losses.jsonl --figure runs/demo/losses.png
+	$(IN_VENV) python -m benchmarks.measurements.stacked.summary runs/demo/losses.jsonl --figure runs/demo/losses.png
 	@echo "The table has held-out losses. The figure is runs/demo/losses.png"
 
 test: MORE = --for-tests

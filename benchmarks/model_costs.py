@@ -20,8 +20,8 @@ import numpy as np
 import torch
 
 from benchmarks import tasks
-from benchmarks.harness.loops import Timed, train_bare
-from benchmarks.harness.output import duration
+from benchmarks.measurements.harness.loops import Timed, train_bare
+from benchmarks.measurements.harness.output import duration
 from benchmarks.paper.points import Point, Points, load, measure_all
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
@@ -29,7 +29,8 @@ from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.report import table
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
-from horovod_dpsgd.training import Recipe, Task, recipe_file
+from horovod_dpsgd.training import Recipe, Task
+from horovod_dpsgd.training.config import recipe_file
 
 RECIPES = Path(__file__).resolve().parent
 STEPS = 5  # timed steps

@@ -24,7 +24,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from benchmarks.harness import mpi
+from benchmarks.measurements.harness import mpi
 from benchmarks.paper import launch
 from benchmarks.paper.catalogue import EXPERIMENTS, listing
 from benchmarks.paper.experiment import Experiment

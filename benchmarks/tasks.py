@@ -3,7 +3,7 @@
 from importlib import import_module
 
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.training.cli import TaskFactory
+from horovod_dpsgd.training.startup.cli import TaskFactory
 
 BENCHMARKS = ("cv", "asr", "nlp")
 

@@ -26,8 +26,8 @@ from torch import Tensor
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
-from horovod_dpsgd.training import model_folder, saved_model
-from horovod_dpsgd.training.saved_model import SavedModel
+from horovod_dpsgd.training.storage import model_folder, saved_model
+from horovod_dpsgd.training.storage.saved_model import SavedModel
 
 
 def main() -> None:

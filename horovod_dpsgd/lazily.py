@@ -1,7 +1,6 @@
 """Names that a package offers, imported when they are first used: `--help` and launchers need no PyTorch."""
 
 from collections.abc import Callable, Mapping
-from importlib import import_module
 
 
 def importer(package: str, modules: Mapping[str, str]) -> Callable[[str], object]:
@@ -10,6 +9,8 @@ def importer(package: str, modules: Mapping[str, str]) -> Callable[[str], object
     def __getattr__(name: str) -> object:  # noqa: N807
         if name not in modules:
             raise AttributeError(f"module {package!r} has no attribute {name!r}")
-        return getattr(import_module(f"{package}.{modules[name]}"), name)
+        # As `from module import name` does, this also imports a submodule of that name
+        module = __import__(f"{package}.{modules[name]}", fromlist=[name])
+        return getattr(module, name)
 
     return __getattr__

@@ -1,14 +1,15 @@
-"""Modules keep the names that they had in released versions: scripts import them, and pickles refer to them."""
+"""Find modules by the names that they had in released versions, which scripts, commands and pickles still use."""
 
 import sys
 from importlib import import_module
-from importlib.abc import Loader, MetaPathFinder
+from importlib.abc import InspectLoader, Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 
-# By old and new package: the modules that have moved from one to the other. OLD=NEW if they were renamed, too
+# By old and new package: the modules that have moved from one to the other. OLD=NEW if they were renamed, too.
+# A package that moves takes its modules along
 MOVES = {
     ("horovod_dpsgd", "horovod_dpsgd.gossip"): "blocks",
     ("horovod_dpsgd", "horovod_dpsgd.headroom"): "trial",
@@ -55,24 +56,48 @@ MOVES = {
         "skipping=step.skipped_steps uneven=step.participant usage=checks.model_hooks"
     ),
     ("horovod_dpsgd.training", "horovod_dpsgd.job"): "requests=signals signals",
-    ("horovod_dpsgd.training", "horovod_dpsgd.training"): "alike=consistency instruments=diagnostics outcome=result",
-    ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape timing=harness",
-    ("benchmarks", "benchmarks.common"): "cache early litter lora network_source options",
-    ("benchmarks", "benchmarks.harness"): "mpi speed",
-    ("benchmarks.asr", "benchmarks.asr"): "tables=kaldi_tables",
+    ("horovod_dpsgd.training", "horovod_dpsgd.training"): "instruments=diagnostics outcome=result",
+    ("horovod_dpsgd.training", "horovod_dpsgd.training.config"): (
+        "arguments command_recipe from_recipe job_recipe recipe recipe_file recipe_yaml"
+    ),
+    ("horovod_dpsgd.training", "horovod_dpsgd.training.startup"): (
+        "alike=consistency batch_norm cli consistency device initial_model kernels start task_checks trial_step"
+    ),
+    ("horovod_dpsgd.training", "horovod_dpsgd.training.storage"): (
+        "best_model checkpoint frozen_base model_folder own_files run_folder run_log saved_model script_checkpoint "
+        "transformers_layout upgrade"
+    ),
+    ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",
+    ("benchmarks", "benchmarks.common"): "cache early lora network_source options",
+    ("benchmarks", "benchmarks.common.loading"): "litter",
+    ("benchmarks", "benchmarks.measurements"): (
+        "comparison data_layouts data_split elastic harness headroom_check image_speed predict_speed stacked "
+        "step_quality timing=harness two_hosts"
+    ),
+    ("benchmarks", "benchmarks.measurements.harness"): "mpi speed",
+    ("benchmarks.asr", "benchmarks.asr.loading"): (
+        "alignment audio commands corpora features kaldi kaldi_tables layouts lexicon pipelines prepared "
+        "tables=kaldi_tables writing"
+    ),
+    ("benchmarks.asr", "benchmarks.measurements"): "recognition_study",
     ("benchmarks.comm", "benchmarks.comm"): "jobs=measurements tables=report",
-    ("benchmarks.comm", "benchmarks.harness"): "arguments=shared_options loops measure models output steps",
+    ("benchmarks.comm", "benchmarks.measurements.harness"): (
+        "arguments=shared_options loops measure models output steps"
+    ),
+    ("benchmarks.common", "benchmarks.common.loading"): (
+        "columns data_record delimited labels listing litter manifests splits strays tables unpacking"
+    ),
+    ("benchmarks.cv", "benchmarks.cv.loading"): (
+        "augment class_folders data_folder data_options datasets decoding folder_roles holding_out idx image_files "
+        "image_tables images in_memory layouts on_disk photo_cache pixels preprocessing recorded views"
+    ),
     ("benchmarks.cv.models", "benchmarks.cv.models"): "blocks=layers",
-    ("benchmarks.experiments", "benchmarks.paper"): (
-        "asr cells cv dead_units experiment first_comparison landscapes launch measurement mixing nlp periods runtime "
-        "several slow_links tables"
+    ("benchmarks.nlp", "benchmarks.common.loading"): "labels tables",
+    ("benchmarks.nlp", "benchmarks.nlp.loading"): (
+        "chat_template corpora dialogues labelled layouts messages split_files texts token_files tokenizing"
     ),
-    ("benchmarks.instruments", "benchmarks.paper.landscape"): "picture solutions spectra surfaces theorem_1",
-    ("benchmarks.nlp", "benchmarks.common"): "labels tables",
     ("benchmarks.runtime", "benchmarks.runtime"): "mixing=mixing_speed steps=step_times waiting=idling",
-    ("benchmarks.timing", "benchmarks.harness"): (
-        "arguments=shared_options loops measure models output shared_options steps"
-    ),
+    ("benchmarks.timing", "benchmarks.measurements.harness"): "arguments=shared_options",
 }
 NEW_NAMES = {
     f"{old}.{module.partition('=')[0]}": f"{new}.{module.rpartition('=')[2]}"
@@ -89,17 +114,57 @@ class OldNames(MetaPathFinder, Loader):
     """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
-        if name in NEW_NAMES and name.startswith("benchmarks."):
-            ours = _our_benchmarks()
-            old = ours and ours.joinpath(*name.split(".")[1:])
-            if not old or old.with_suffix(".py").exists() or any(old.glob("*.py")):  # the module is the user's
-                return None
-        return ModuleSpec(name, self) if name in NEW_NAMES else None
+        new_name = _new_name(name)
+        if new_name is None:
+            return None
+        if not name.startswith("benchmarks."):
+            return ModuleSpec(name, self, loader_state=new_name)
+        old = _path_in_our_benchmarks(name)
+        new = _path_in_our_benchmarks(new_name)
+        if old is None or new is None or _has_code(old):  # the module is the user's
+            return None
+        if not _has_code(new):  # no such module in a package that has moved
+            return None
+        # `python -m` needs these: it runs a package's __main__, and takes __file__ and sys.argv[0] from the origin
+        is_package = new.is_dir()
+        origin = new / "__init__.py" if is_package else new.with_suffix(".py")
+        return ModuleSpec(name, self, origin=str(origin), loader_state=new_name, is_package=is_package)
 
     def exec_module(self, module: ModuleType) -> None:
-        name = NEW_NAMES[module.__name__]
-        is_hidden = name.startswith("benchmarks.") and not _our_benchmarks()
-        sys.modules[module.__name__] = _import_privately(name) if is_hidden else import_module(name)
+        assert module.__spec__ is not None
+        name = module.__spec__.loader_state
+        if name.startswith("benchmarks.") and not _our_benchmarks():
+            sys.modules[module.__name__] = _import_privately(name)
+        else:
+            sys.modules[module.__name__] = import_module(name)
+
+    def get_code(self, name: str) -> CodeType | None:
+        """Return the code that `python -m` runs for an old name."""
+        spec = find_spec(_new_name(name) or name)
+        assert spec is not None and isinstance(spec.loader, InspectLoader)
+        return spec.loader.get_code(spec.name)
+
+
+def _new_name(name: str) -> str | None:
+    """Return today's name of a module that has moved, alone or with its package. Return None for any other module."""
+    if name in NEW_NAMES:
+        return NEW_NAMES[name]
+    package, _, module = name.rpartition(".")
+    if package.startswith("benchmarks.") and package in NEW_NAMES:
+        return f"{NEW_NAMES[package]}.{module}"
+    return None
+
+
+def _path_in_our_benchmarks(name: str) -> Path | None:
+    folder = _our_benchmarks()
+    if folder is None:
+        return None
+    return folder.joinpath(*name.split(".")[1:])
+
+
+def _has_code(path: Path) -> bool:
+    """Return whether a module or a package is at this path. After a `git pull`, an old folder may hold only caches."""
+    return path.with_suffix(".py").exists() or any(path.glob("*.py"))
 
 
 def _our_benchmarks() -> Path | None:

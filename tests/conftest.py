@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 import simulated_gpu
 
-from benchmarks.harness import mpi
+from benchmarks.measurements.harness import mpi
 from horovod_dpsgd.system import cgroups, launching
 
 # PyTorch reads this when it is loaded. More threads would not help, as the tensors are small and the cores are busy.
@@ -148,7 +148,9 @@ def fork_server(python: str | Path, folder: Path, variables: dict[str, str] | No
         listener.listen(64)
         server = subprocess.Popen([python, tests / "preloaded.py"], stdin=listener, env=env, cwd=REPOSITORY)
     # -S leaves out site-packages, which the program does not need
-    program.write_text(f'#!/bin/sh\nexec {python} -S {REPOSITORY}/benchmarks/harness/proxy.py {path} "$@"\n')
+    program.write_text(
+        f'#!/bin/sh\nexec {python} -S {REPOSITORY}/benchmarks/measurements/harness/proxy.py {path} "$@"\n'
+    )
     program.chmod(0o755)
     try:
         yield str(program)

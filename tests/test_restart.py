@@ -11,7 +11,7 @@ from types import SimpleNamespace
 import pytest
 from conftest import HUNG, REPOSITORY, environment
 
-from benchmarks.harness import mpi
+from benchmarks.measurements.harness import mpi
 from horovod_dpsgd import restart
 
 RESTART = [sys.executable, "-m", "horovod_dpsgd.restart", "--pause", "0"]

@@ -6,8 +6,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from benchmarks.asr.loading.prepared import Prepared
 from benchmarks.asr.phones import PHONE_STATES, POSITIONS, phone_states_of_senones
-from benchmarks.asr.prepared import Prepared
 
 # Tuned on held-out training speakers of speechocean762 (results/speech-recognition)
 PRIOR_WEIGHT = 0.3

@@ -7,8 +7,8 @@ from typing import Any
 import numpy as np
 
 from benchmarks.asr.decoding import count_transitions
+from benchmarks.asr.loading.prepared import SENONES, Prepared
 from benchmarks.asr.model import AcousticModel
-from benchmarks.asr.prepared import SENONES, Prepared
 from benchmarks.asr.targets import COUNTS, PHONE_NAMES, Targets
 from benchmarks.common import network_source
 from benchmarks.common.own_network import OwnNetwork

@@ -12,7 +12,7 @@ import numpy as np
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.asr.prepared import PARTS, Prepared
+from benchmarks.asr.loading.prepared import PARTS, Prepared
 from horovod_dpsgd.report import figures, table
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 

@@ -12,29 +12,29 @@ from rapidfuzz.distance import Levenshtein
 from torch import nn
 
 from benchmarks.asr import decoding
-from benchmarks.asr.commands import WHOLE
-from benchmarks.asr.corpora import COLUMNS
 from benchmarks.asr.exporting import TRANSITIONS
-from benchmarks.asr.kaldi import KaldiPart, Stream
-from benchmarks.asr.layouts import AUDIO, OTHER_AUDIO, TIMES, excerpt_of
+from benchmarks.asr.loading.commands import WHOLE
+from benchmarks.asr.loading.corpora import COLUMNS
+from benchmarks.asr.loading.kaldi import KaldiPart, Stream
+from benchmarks.asr.loading.layouts import AUDIO, OTHER_AUDIO, TIMES, excerpt_of
+from benchmarks.asr.loading.prepared import Prepared, load_array
+from benchmarks.asr.loading.writing import UnusableUtterance
 from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.phones import phone_states_of_senones, phones_of
-from benchmarks.asr.prepared import Prepared, load_array
 from benchmarks.asr.recognizer import PhoneRecognizer
 from benchmarks.asr.speech_task import Dimensions, SpeechTask, own_network
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
 from benchmarks.asr.tasks import TASKS
-from benchmarks.asr.writing import UnusableUtterance
 from benchmarks.common import inputs
-from benchmarks.common.data_record import count_among
+from benchmarks.common.loading.data_record import count_among
+from benchmarks.common.loading.tables import as_text
 from benchmarks.common.options import parse
-from benchmarks.common.tables import as_text
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import atomic_file
-from horovod_dpsgd.training import saved_model
-from horovod_dpsgd.training.task_checks import warn_once
+from horovod_dpsgd.training.startup.task_checks import warn_once
+from horovod_dpsgd.training.storage import saved_model
 
 
 class SpeechModel(TrainedModel):

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import numpy as np
 
-from benchmarks.asr.lexicon import CMUDICT
+from benchmarks.asr.loading.lexicon import CMUDICT
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.terminal.installed import remedy
 

@@ -16,9 +16,9 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.asr import corpora
-from benchmarks.asr.prepared import FRAME_TYPES, PARTS, Manifest
-from benchmarks.asr.writing import PreparedWriter, summary
+from benchmarks.asr.loading import corpora
+from benchmarks.asr.loading.prepared import FRAME_TYPES, PARTS, Manifest
+from benchmarks.asr.loading.writing import PreparedWriter, summary
 from horovod_dpsgd.errors import RecipeError, UserError
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error
@@ -85,7 +85,7 @@ def _source(
 
 
 def from_audio(args: argparse.Namespace) -> Manifest:
-    from benchmarks.asr import audio
+    from benchmarks.asr.loading import audio
 
     if args.heldout_fraction is not None and not 0 < args.heldout_fraction < 1:
         raise RecipeError(f"--heldout-fraction {args.heldout_fraction} is not between 0 and 1")
@@ -105,7 +105,7 @@ def from_audio(args: argparse.Namespace) -> Manifest:
 
 
 def from_kaldi(args: argparse.Namespace) -> Manifest:
-    from benchmarks.asr.kaldi import KaldiPart, Stream
+    from benchmarks.asr.loading.kaldi import KaldiPart, Stream
 
     streams = tuple(Stream.of(text) for text in args.stream or ["feats:feats.scp"])
     if len({stream.name for stream in streams} | {"ivector"}) <= len(streams):

@@ -7,8 +7,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.asr import audio, decoding, features, pauses
-from benchmarks.asr.commands import WHOLE, Excerpt
+from benchmarks.asr import decoding, pauses
+from benchmarks.asr.loading import audio, features
+from benchmarks.asr.loading.commands import WHOLE, Excerpt
 from benchmarks.asr.phones import PHONE_STATES, POSITIONS, SILENCE, phone_states_of_senones, phones_of
 from benchmarks.asr.targets import Targets, merge_counts
 from horovod_dpsgd.errors import DataError

@@ -12,12 +12,12 @@ from torch.nn import functional as F
 
 from benchmarks.asr import exporting
 from benchmarks.asr.levels import levels
+from benchmarks.asr.loading.prepared import Prepared, SubSequences
 from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.phones import PHONE_STATES
-from benchmarks.asr.prepared import Prepared, SubSequences
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets, merge_counts
 from benchmarks.common import interim
-from benchmarks.common.data_record import DataRecord, Part
+from benchmarks.common.loading.data_record import DataRecord, Part
 from benchmarks.common.options import Options, parse
 from benchmarks.common.own_network import OwnNetwork
 from horovod_dpsgd.errors import DataError, RecipeError

@@ -1,11 +1,11 @@
-"""Time training steps on speech. See --help or `benchmarks/harness/speed.py`."""
+"""Time training steps on speech. See --help or `benchmarks/measurements/harness/speed.py`."""
 
 import sys
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
-from benchmarks.harness import speed
+from benchmarks.measurements.harness import speed
 
 if __name__ == "__main__":
     speed.main("asr")

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import numpy as np
 
+from benchmarks.asr.loading.prepared import MANIFEST, SENONES, Manifest, Prepared, load_array
 from benchmarks.asr.phones import PHONE_STATES, PHONES, phone_states_of_senones
-from benchmarks.asr.prepared import MANIFEST, SENONES, Manifest, Prepared, load_array
 from horovod_dpsgd.errors import DataError, RecipeError
 
 COUNTS = "state_counts.npy"

@@ -1,7 +1,7 @@
 """Time one exchange of weights by this library and by other methods, compared with the floor: three memory passes.
 
     mpirun -np 2 python benchmarks/comm/exchange.py
-    python -m benchmarks.two_hosts --rate 1gbit \\
+    python -m benchmarks.measurements.two_hosts --rate 1gbit \\
         mpirun -np 2 -H host1:1,host2:1 python benchmarks/comm/exchange.py
     mpirun -np 4 --oversubscribe python benchmarks/comm/exchange.py --topology ring --compression bfloat16
 
@@ -24,8 +24,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.comm.methods import FLOOR, GET, GOSSIP, HOROVOD, MPI_ALL_REDUCE, SEND, OtherMethods, make_exchange
-from benchmarks.harness import measure, shared_options
-from benchmarks.harness.output import Output, duration, size_name, with_quartiles
+from benchmarks.measurements.harness import measure, shared_options
+from benchmarks.measurements.harness.output import Output, duration, size_name, with_quartiles
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners

@@ -16,8 +16,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 import torch
 
-from benchmarks.harness.mpi import mpirun_on
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.harness.mpi import mpirun_on
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.parameters import FlatParameters

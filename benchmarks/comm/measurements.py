@@ -5,9 +5,9 @@ import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from benchmarks.harness.mpi import mpirun, mpirun_on
-from benchmarks.harness.output import REPOSITORY, Lines
-from benchmarks.two_hosts import netns
+from benchmarks.measurements.harness.mpi import mpirun, mpirun_on
+from benchmarks.measurements.harness.output import REPOSITORY, Lines
+from benchmarks.measurements.two_hosts import netns
 
 EXCHANGE, STEP, TRANSPORTS, NETWORK = "exchange.py", "step_overhead.py", "transports.py", "network.py"
 ALGOS, PEER = "floor,dpsgd,script,dpsgd-gloo,ssgd-gloo,ssgd", "decent-dp"

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import nn
 
-from benchmarks.harness import measure
+from benchmarks.measurements.harness import measure
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners

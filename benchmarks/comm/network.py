@@ -1,6 +1,6 @@
 """Compare one-sided MPI with messages on a network, with random partners and a step that sleeps as if on a GPU.
 
-    python -m benchmarks.two_hosts --rate 10gbit+100ms \\
+    python -m benchmarks.measurements.two_hosts --rate 10gbit+100ms \\
         mpirun -np 4 -H host1:2,host2:2 python benchmarks/comm/network.py --sizes 6KB,1MB --latency 100
 
 The transports alternate in short rounds, with the same partners.
@@ -17,8 +17,8 @@ import numpy as np
 import torch
 
 from benchmarks.comm import report
-from benchmarks.harness import measure, shared_options
-from benchmarks.harness.output import Output
+from benchmarks.measurements.harness import measure, shared_options
+from benchmarks.measurements.harness.output import Output
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.gossip.transports.one_sided import MESSAGES, ONE_SIDED, choosing
 from horovod_dpsgd.job import hardware

@@ -5,9 +5,9 @@ from pathlib import Path
 
 from benchmarks.comm.measurements import EXCHANGE, NETWORK, STEP, TRANSPORTS, Job
 from benchmarks.comm.methods import FLOOR
-from benchmarks.harness.measure import has_thread
-from benchmarks.harness.output import Lines, duration, size_name, with_quartiles
-from benchmarks.harness.store import Row
+from benchmarks.measurements.harness.measure import has_thread
+from benchmarks.measurements.harness.output import Lines, duration, size_name, with_quartiles
+from benchmarks.measurements.harness.store import Row
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import grouped
 

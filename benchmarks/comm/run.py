@@ -31,8 +31,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.comm import report
 from benchmarks.comm.measurements import PEER, Job, all_jobs, jobs_between, load
-from benchmarks.harness.store import read
-from benchmarks.two_hosts.netns import why_not
+from benchmarks.measurements.harness.store import read
+from benchmarks.measurements.two_hosts.netns import why_not
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error

@@ -2,7 +2,7 @@
 
     mpirun -np 2 python benchmarks/comm/step_overhead.py --model resnet18 --algo dpsgd
     torchrun --standalone --nproc-per-node 2 benchmarks/comm/step_overhead.py --compare --algos floor,script,ddp
-    python -m benchmarks.two_hosts --rate 1gbit \\
+    python -m benchmarks.measurements.two_hosts --rate 1gbit \\
         mpirun -np 2 -H host1:1,host2:1 python benchmarks/comm/step_overhead.py --model resnet18 --compare
 
 Without --compare, options and output are those of Horovod's pytorch_synthetic_benchmark, plus --algo.
@@ -35,10 +35,10 @@ import numpy as np
 from torch import distributed
 
 from benchmarks.comm.report import over_local
-from benchmarks.harness import measure, models, shared_options
-from benchmarks.harness.models import Workload
-from benchmarks.harness.output import Output, duration
-from benchmarks.harness.steps import AlgorithmSteps, DDPSteps, FloorSteps, PeerSteps, ScriptSteps, Steps
+from benchmarks.measurements.harness import measure, models, shared_options
+from benchmarks.measurements.harness.models import Workload
+from benchmarks.measurements.harness.output import Output, duration
+from benchmarks.measurements.harness.steps import AlgorithmSteps, DDPSteps, FloorSteps, PeerSteps, ScriptSteps, Steps
 from horovod_dpsgd.integrations import process_group
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect, describe

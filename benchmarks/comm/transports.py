@@ -1,6 +1,6 @@
 """Compare training steps whose weights cross between hosts by one-sided MPI and by messages.
 
-    python -m benchmarks.two_hosts --rate 1gbit \\
+    python -m benchmarks.measurements.two_hosts --rate 1gbit \\
         mpirun -np 2 -H host1:1,host2:1 python benchmarks/comm/transports.py
 
 The transports alternate in short rounds, so that changes in the machine's speed affect them alike.
@@ -19,9 +19,9 @@ from pathlib import Path
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.comm import report
-from benchmarks.harness import measure, models, shared_options
-from benchmarks.harness.output import Output
-from benchmarks.harness.steps import AlgorithmSteps
+from benchmarks.measurements.harness import measure, models, shared_options
+from benchmarks.measurements.harness.output import Output
+from benchmarks.measurements.harness.steps import AlgorithmSteps
 from horovod_dpsgd import gossip
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.gossip.transports.one_sided import MESSAGES, ONE_SIDED, choosing

@@ -20,13 +20,13 @@ def check_arguments(
     # Imported after the signals are handled
     from horovod_dpsgd.system.processes import environment_local_rank, environment_rank, environment_size
     from horovod_dpsgd.terminal import command_line, installed
-    from horovod_dpsgd.training import arguments
+    from horovod_dpsgd.training.config import arguments
 
     with command_line.exit_on_user_error(speaks=environment_local_rank() == 0):
         args = arguments.parser(description, default_recipe, recipes).parse_args()
         installed.check_extra(*extras, images=images)
         if args.recipe and args.recipe.lower().endswith((".yaml", ".yml")) and os.path.isfile(args.recipe):
-            from horovod_dpsgd.training import recipe_yaml
+            from horovod_dpsgd.training.config import recipe_yaml
 
             recipe_yaml.parse(recipe_yaml.read(Path(args.recipe)), args.recipe)
     if environment_rank() == 0 and environment_size() > 1 and "torch" not in sys.modules:

@@ -7,10 +7,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from benchmarks.common import splits, tables, unpacking
-from benchmarks.common.columns import Columns
-from benchmarks.common.listing import TABLES, Entries, Listing, walk
-from benchmarks.common.litter import is_litter
+from benchmarks.common.loading import splits, tables, unpacking
+from benchmarks.common.loading.columns import Columns
+from benchmarks.common.loading.listing import TABLES, Entries, Listing, walk
+from benchmarks.common.loading.litter import is_litter
 from benchmarks.common.trained_model import Prediction, Request
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError

@@ -13,8 +13,9 @@ from benchmarks.common.network_source import PACKAGE, call_code
 from benchmarks.common.user_code import UserCode
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.system.files import write_whole
-from horovod_dpsgd.training import Recipe, model_folder
-from horovod_dpsgd.training.task_checks import warn_once
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.startup.task_checks import warn_once
+from horovod_dpsgd.training.storage import model_folder
 
 SOURCES = f"{PACKAGE}/own"  # in an export
 TRIAL_BATCH = 2  # BatchNorm cannot train on less

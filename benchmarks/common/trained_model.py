@@ -9,15 +9,16 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
-from benchmarks.common import splits
-from benchmarks.common.data_record import DataRecord
+from benchmarks.common.loading import splits
+from benchmarks.common.loading.data_record import DataRecord
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import bar, say
-from horovod_dpsgd.training import Recipe, Task, frozen_base, model_folder, run_folder, saved_model
-from horovod_dpsgd.training.cli import TaskFactory, make_task
+from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.evaluation import Advance, evaluate_together
-from horovod_dpsgd.training.saved_model import SavedModel
+from horovod_dpsgd.training.startup.cli import TaskFactory, make_task
+from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, saved_model
+from horovod_dpsgd.training.storage.saved_model import SavedModel
 
 
 class Evaluation(NamedTuple):

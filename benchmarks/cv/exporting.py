@@ -9,9 +9,9 @@ from torch import nn
 from benchmarks.common import lora, network_source
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.cv import models
+from benchmarks.cv.loading.preprocessing import Preprocessing
 from benchmarks.cv.models import from_timm
-from benchmarks.cv.preprocessing import Preprocessing
-from horovod_dpsgd.training.model_folder import CLASSES
+from horovod_dpsgd.training.storage.model_folder import CLASSES
 
 
 @dataclass(frozen=True)

@@ -16,29 +16,30 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import interim
-from benchmarks.common.data_record import DataRecord, count_among
+from benchmarks.common.loading.data_record import DataRecord, count_among
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.common.wording import abridged
 from benchmarks.common.workers import default_workers
-from benchmarks.cv import in_memory, models, recorded
-from benchmarks.cv.augment import CropAndFlip
-from benchmarks.cv.data_options import DataOptions, data_set_of
-from benchmarks.cv.datasets import DATA_SETS, DataSet, DataSetFiles
-from benchmarks.cv.decoding import to_decode
+from benchmarks.cv import models
 from benchmarks.cv.exporting import ImageExport
-from benchmarks.cv.image_files import ImageFiles
-from benchmarks.cv.images import BatchRequest, Images, first_of_each_class
-from benchmarks.cv.in_memory import InMemoryImages, RandomImages, Source
-from benchmarks.cv.pixels import USUAL, Range, Ranges
-from benchmarks.cv.preprocessing import CenterCrop, Preprocessing, draft_side, shorter_side
+from benchmarks.cv.loading import in_memory, recorded
+from benchmarks.cv.loading.augment import CropAndFlip
+from benchmarks.cv.loading.data_options import DataOptions, data_set_of
+from benchmarks.cv.loading.datasets import DATA_SETS, DataSet, DataSetFiles
+from benchmarks.cv.loading.decoding import to_decode
+from benchmarks.cv.loading.image_files import ImageFiles
+from benchmarks.cv.loading.images import BatchRequest, Images, first_of_each_class
+from benchmarks.cv.loading.in_memory import InMemoryImages, RandomImages, Source
+from benchmarks.cv.loading.pixels import USUAL, Range, Ranges
+from benchmarks.cv.loading.preprocessing import CenterCrop, Preprocessing, draft_side, shorter_side
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.seeds import seed_for
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.system.processes import environment_size
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
-from horovod_dpsgd.training.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS, saved_classes
-from horovod_dpsgd.training.task_checks import check_classes
+from horovod_dpsgd.training.startup.task_checks import check_classes
+from horovod_dpsgd.training.storage.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS, saved_classes
 
 log = logging.getLogger(__name__)
 
@@ -180,8 +181,8 @@ class ImageTask(Task):
         return InMemoryImages(decoded, self._augmentation(data_set))
 
     def _on_disk(self, files: ImageFiles, part: str, center: CenterCrop, flips: bool) -> Images:
-        from benchmarks.cv.on_disk import OnDiskImages  # these import torchvision: two seconds
-        from benchmarks.cv.views import ReducedViews, Views
+        from benchmarks.cv.loading.on_disk import OnDiskImages  # these import torchvision: two seconds
+        from benchmarks.cv.loading.views import ReducedViews, Views
 
         recipe, workers = self.recipe, self.options.workers
         views = (Views if "full_decoding" in recipe.legacy else ReducedViews)(center, self.options.min_crop, flips)

@@ -13,24 +13,27 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
-from benchmarks.common import classification, inputs, splits
-from benchmarks.common.data_record import count_among
+from benchmarks.common import classification, inputs
+from benchmarks.common.loading import splits
+from benchmarks.common.loading.data_record import count_among
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, describe_part
-from benchmarks.cv import layouts, models, preprocessing, recorded
-from benchmarks.cv.data_options import data_set_of
-from benchmarks.cv.datasets import DATA_SETS
-from benchmarks.cv.decoding import decoded_ahead
-from benchmarks.cv.image_files import SUFFIXES, ImageFiles
-from benchmarks.cv.image_tables import COLUMNS
+from benchmarks.cv import models
 from benchmarks.cv.image_task import EVALUATION_PIXELS, saved_checksums
-from benchmarks.cv.layouts import LayoutOptions
-from benchmarks.cv.pixels import Range, Ranges
-from benchmarks.cv.preprocessing import Preprocessing
+from benchmarks.cv.loading import layouts, preprocessing, recorded
+from benchmarks.cv.loading.data_options import data_set_of
+from benchmarks.cv.loading.datasets import DATA_SETS
+from benchmarks.cv.loading.decoding import decoded_ahead
+from benchmarks.cv.loading.image_files import SUFFIXES, ImageFiles
+from benchmarks.cv.loading.image_tables import COLUMNS
+from benchmarks.cv.loading.layouts import LayoutOptions
+from benchmarks.cv.loading.pixels import Range, Ranges
+from benchmarks.cv.loading.preprocessing import Preprocessing
 from benchmarks.cv.tasks import TASKS
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import Task, model_folder, run_folder, saved_model
+from horovod_dpsgd.training import Task
+from horovod_dpsgd.training.storage import model_folder, run_folder, saved_model
 from horovod_dpsgd.training.task import to_device
 
 Tag = TypeVar("Tag")

@@ -27,7 +27,7 @@ import numpy as np
 import torch
 
 from benchmarks.common.cache import cache_folder
-from benchmarks.cv import idx
+from benchmarks.cv.loading import idx
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 

@@ -11,8 +11,8 @@ from torch.nn import functional as F
 from benchmarks.common.options import of_function, parse
 from benchmarks.cv import mnist, models
 from benchmarks.cv.exporting import ImageExport
+from benchmarks.cv.loading.preprocessing import Preprocessing
 from benchmarks.cv.models import mlp
-from benchmarks.cv.preprocessing import Preprocessing
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 

@@ -8,7 +8,7 @@ import torch
 from benchmarks.common.trained_model import TrainedModel
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import Learners, describe
-from horovod_dpsgd.training import device, kernels, trial_step
+from horovod_dpsgd.training.startup import device, kernels, trial_step
 
 BATCH_BYTES = 2**30  # about what the forward pass of a built-in task needs
 

@@ -11,7 +11,7 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import Any, TextIO
 
-from benchmarks.common.listing import walk
+from benchmarks.common.loading.listing import walk
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import atomic_file, json_numbers
 from horovod_dpsgd.system.text_files import spreadsheet_text
@@ -49,7 +49,7 @@ def _is_input(path: Path, place: Path) -> bool:
 
 
 def _is_earlier_output(path: Path) -> bool:
-    from benchmarks.common.columns import holds_predictions  # needs the extra "train"
+    from benchmarks.common.loading.columns import holds_predictions  # needs the extra "train"
 
     with path.open("rb") as file:
         beginning = file.read(4096)

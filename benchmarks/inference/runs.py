@@ -12,9 +12,10 @@ from benchmarks.common.user_code import UserCode
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal import installed
-from horovod_dpsgd.training import recipe_file, saved_model
-from horovod_dpsgd.training.recipe import model_identity
-from horovod_dpsgd.training.run_log import CONFIG
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.config.recipe import model_identity
+from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage.run_log import CONFIG
 
 HELD_OUT = "heldout"  # as a split: what the run has evaluated on, by its own rule and options
 

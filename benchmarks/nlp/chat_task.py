@@ -14,8 +14,8 @@ from torch.utils.checkpoint import checkpoint
 from benchmarks.common.cache import key_of
 from benchmarks.nlp import models, unigram
 from benchmarks.nlp.language_task import HELD_OUT, LanguageTask
-from benchmarks.nlp.token_files import Tokens
-from benchmarks.nlp.tokenizing import ANSWER, FIRST, TOKEN
+from benchmarks.nlp.loading.token_files import Tokens
+from benchmarks.nlp.loading.tokenizing import ANSWER, FIRST, TOKEN
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Batch
 

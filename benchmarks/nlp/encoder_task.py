@@ -11,12 +11,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import lora
-from benchmarks.common.data_record import DataRecord
-from benchmarks.common.labels import MISSING
+from benchmarks.common.loading.data_record import DataRecord
+from benchmarks.common.loading.labels import MISSING
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.nlp import exporting
+from benchmarks.nlp.loading.tokenizing import SavedTokenizer
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.tokenizing import SavedTokenizer
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task

@@ -11,8 +11,8 @@ from typing import Any
 
 from benchmarks.common import lora, network_source
 from benchmarks.common.own_network import OwnNetwork
+from benchmarks.nlp.loading.tokenizing import END_OF_TEXT, FILE
 from benchmarks.nlp.models import hugging_face, transformer
-from benchmarks.nlp.tokenizing import END_OF_TEXT, FILE
 from horovod_dpsgd.system.files import write_json
 
 SAMPLE = "It's 2048 o'clock,  Zoe\u0308!\n\n\tThe end.\n"  # tokenizers with different rules split it differently

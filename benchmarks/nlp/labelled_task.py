@@ -8,12 +8,13 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import interim
-from benchmarks.common.data_record import DataRecord, Part
+from benchmarks.common.loading.data_record import DataRecord, Part
 from benchmarks.common.wording import abridged
-from benchmarks.nlp import labelled, unigram
+from benchmarks.nlp import unigram
 from benchmarks.nlp.encoder_task import EncoderTask
+from benchmarks.nlp.loading import labelled
+from benchmarks.nlp.loading.split_files import SplitFiles
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.split_files import SplitFiles
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training import Batch
 

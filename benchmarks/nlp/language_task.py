@@ -14,16 +14,15 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import interim
-from benchmarks.common.data_record import DataRecord, digest
+from benchmarks.common.loading.data_record import DataRecord, digest
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.common.own_network import load_code
-from benchmarks.nlp import corpora, dialogues, exporting, layouts, models, token_files, unigram
-from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.models.own import OwnLanguageModel
-from benchmarks.nlp.split_files import SplitFiles
-from benchmarks.nlp.texts import Text, WholeText
-from benchmarks.nlp.token_files import Tokens
-from benchmarks.nlp.tokenizing import (
+from benchmarks.nlp import exporting, models, unigram
+from benchmarks.nlp.loading import corpora, dialogues, layouts, token_files
+from benchmarks.nlp.loading.split_files import SplitFiles
+from benchmarks.nlp.loading.texts import Text, WholeText
+from benchmarks.nlp.loading.token_files import Tokens
+from benchmarks.nlp.loading.tokenizing import (
     ExistingTokenizer,
     SavedTokenizer,
     TokenizerSource,
@@ -31,6 +30,8 @@ from benchmarks.nlp.tokenizing import (
     for_transformers,
     read_tokenizer,
 )
+from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task

@@ -9,12 +9,13 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks.common import interim, splits
-from benchmarks.nlp import layouts, token_files
+from benchmarks.common import interim
+from benchmarks.common.loading import splits
 from benchmarks.nlp.encoder_task import EncoderTask
+from benchmarks.nlp.loading import layouts, token_files
+from benchmarks.nlp.loading.texts import Text, WholeText
+from benchmarks.nlp.loading.tokenizing import ExistingTokenizer, TokenizerSource
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.texts import Text, WholeText
-from benchmarks.nlp.tokenizing import ExistingTokenizer, TokenizerSource
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch

@@ -2,13 +2,13 @@
 
 from benchmarks.common.options import parse
 from benchmarks.nlp.chat_task import ChatTask
-from benchmarks.nlp.corpora import CORPORA
 from benchmarks.nlp.encoder_task import DataOptions
 from benchmarks.nlp.labelled_task import LabelledTask
 from benchmarks.nlp.language_task import LanguageTask
+from benchmarks.nlp.loading.corpora import CORPORA
 from benchmarks.nlp.passage_task import PassageTask, class_files
 from horovod_dpsgd.training import Recipe, Task
-from horovod_dpsgd.training.cli import TaskFactory
+from horovod_dpsgd.training.startup.cli import TaskFactory
 
 
 def classification(recipe: Recipe, may_fetch: bool = True) -> Task:

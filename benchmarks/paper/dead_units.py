@@ -10,7 +10,8 @@ from torch import Tensor, nn
 from benchmarks.cv.mnist_task import MnistTask
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run
-from horovod_dpsgd.training import Recipe, checkpoint
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.storage import checkpoint
 
 
 def of_run(run: Run) -> float:

@@ -7,7 +7,7 @@ from typing import Literal
 
 from matplotlib.figure import Figure
 
-from benchmarks.harness.output import csv_text
+from benchmarks.measurements.harness.output import csv_text
 from benchmarks.paper import published
 from benchmarks.paper.cells import Cell, Method, Net
 from benchmarks.paper.launch import Job, JobResults, without_seed

@@ -1,6 +1,6 @@
 """The first comparison to make: a minute a seed, at a rate at which SSGD fails far more often than DPSGD.
 
-python -m benchmarks.paper.first_comparison FILE.jsonl      # its table and FILE.png, of runs of benchmarks.stacked
+python -m benchmarks.paper.first_comparison FILE.jsonl      # its table and FILE.png, of stacked runs
 """
 
 import json

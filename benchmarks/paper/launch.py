@@ -13,20 +13,20 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from benchmarks.measurements.two_hosts import netns
 from benchmarks.paper import keeping
 from benchmarks.paper.points import Points
-from benchmarks.two_hosts import netns
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import archive, runs
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.system.processes import end_with_parent
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
-from horovod_dpsgd.training import checkpoint
-from horovod_dpsgd.training.cli import INTERRUPTED_STATUS
-from horovod_dpsgd.training.command_recipe import recipe_of
-from horovod_dpsgd.training.recipe import shaping
-from horovod_dpsgd.training.run_log import METRICS, RESULT
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.config.recipe import shaping
+from horovod_dpsgd.training.startup.cli import INTERRUPTED_STATUS
+from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.run_log import METRICS, RESULT
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 UNCOMPARED = runs.UNCOMPARED - {"seed"}  # keys in which a finished run may differ from the command

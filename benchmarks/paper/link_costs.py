@@ -18,17 +18,17 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import torch
 
 from benchmarks import tasks
-from benchmarks.harness.measure import bytes_sent
+from benchmarks.measurements.harness.measure import bytes_sent
 from benchmarks.paper import points
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything
-from horovod_dpsgd.training.cli import make_task
-from horovod_dpsgd.training.command_recipe import recipe_of
-from horovod_dpsgd.training.from_recipe import make_algorithm, make_schedule
-from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.run_log import git_revision
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.config.from_recipe import make_algorithm, make_schedule
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.startup.cli import make_task
+from horovod_dpsgd.training.storage.run_log import git_revision
 
 BLOCKS = 3
 FILE = "costs.jsonl"

@@ -18,9 +18,9 @@ from collections.abc import Callable
 from dataclasses import asdict
 from pathlib import Path
 
-from benchmarks.harness import shared_options
-from benchmarks.harness.output import Lines, csv_text
-from benchmarks.harness.shared_options import bits_per_second
+from benchmarks.measurements.harness import shared_options
+from benchmarks.measurements.harness.output import Lines, csv_text
+from benchmarks.measurements.harness.shared_options import bits_per_second
 from benchmarks.runtime import documents, fit, mixing_speed, plots, validate
 from benchmarks.runtime import predict as predicting
 from benchmarks.runtime.costs import Cost

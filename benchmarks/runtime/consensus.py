@@ -16,8 +16,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 
 from benchmarks.cv.mnist_task import MnistTask
-from benchmarks.harness import shared_options
-from benchmarks.harness.output import Output
+from benchmarks.measurements.harness import shared_options
+from benchmarks.measurements.harness.output import Output
 from benchmarks.runtime import documents, mixing_speed
 from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.algorithms.averaging import consensus_distance
@@ -29,9 +29,10 @@ from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.terminal.command_line import count
 from horovod_dpsgd.topology import Complete, Hierarchical
-from horovod_dpsgd.training import Recipe, Task, recipe_file
-from horovod_dpsgd.training.cli import make_task
-from horovod_dpsgd.training.from_recipe import make_optimizer
+from horovod_dpsgd.training import Recipe, Task
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.config.from_recipe import make_optimizer
+from horovod_dpsgd.training.startup.cli import make_task
 from horovod_dpsgd.training.task import Part, Sampler
 
 RECIPES = Path(__file__).resolve().parents[1] / "cv" / "recipes"

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from benchmarks.harness.output import duration, off_by
-from benchmarks.harness.store import Row
+from benchmarks.measurements.harness.output import duration, off_by
+from benchmarks.measurements.harness.store import Row
 from benchmarks.runtime import idling, mixing_speed, spread_of_delay
 from benchmarks.runtime.idling import Times
 from benchmarks.runtime.validate import ComparedTime

@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.comm.methods import GOSSIP, HOROVOD, MPI_ALL_REDUCE
-from benchmarks.harness.models import parameter_bytes
-from benchmarks.harness.output import Lines
-from benchmarks.harness.store import Row
+from benchmarks.measurements.harness.models import parameter_bytes
+from benchmarks.measurements.harness.output import Lines
+from benchmarks.measurements.harness.store import Row
 from benchmarks.runtime.costs import ALL_REDUCES, Cost, traffic
 from benchmarks.runtime.step_times import BACKWARD, Cluster, NodeCost
 from horovod_dpsgd.errors import UserError

@@ -16,8 +16,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 import numpy as np
 import torch
 
-from benchmarks.harness import shared_options
-from benchmarks.harness.output import Output
+from benchmarks.measurements.harness import shared_options
+from benchmarks.measurements.harness.output import Output
 from benchmarks.runtime import documents, idling
 from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.job.connecting import connect

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from benchmarks.harness.output import duration, size_name
+from benchmarks.measurements.harness.output import duration, size_name
 from benchmarks.runtime.costs import Cost
 from benchmarks.runtime.fit import FittedCluster
 from benchmarks.runtime.step_times import Cluster, Method, averages_done, step_seconds

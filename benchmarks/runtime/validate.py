@@ -11,9 +11,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import product
 
-from benchmarks.harness.models import parameter_bytes
-from benchmarks.harness.output import Lines
-from benchmarks.harness.store import Row
+from benchmarks.measurements.harness.models import parameter_bytes
+from benchmarks.measurements.harness.output import Lines
+from benchmarks.measurements.harness.store import Row
 from benchmarks.runtime import fit
 from benchmarks.runtime.step_times import Method, step_seconds
 from horovod_dpsgd.errors import UserError

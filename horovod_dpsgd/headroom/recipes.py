@@ -13,8 +13,8 @@ from horovod_dpsgd.headroom.jobs import ALGORITHMS, ShortRuns, fail, say
 from horovod_dpsgd.headroom.judgement import Outcome, of_recipe
 from horovod_dpsgd.headroom.ladder import Baseline, ladder
 from horovod_dpsgd.report.runs import Run, load
-from horovod_dpsgd.training.recipe import Recipe, is_model_file
-from horovod_dpsgd.training.run_log import CONFIG, RESULT
+from horovod_dpsgd.training.config.recipe import Recipe, is_model_file
+from horovod_dpsgd.training.storage.run_log import CONFIG, RESULT
 
 AFTER_WARMUP = 100  # the default number of steps after the warm-up
 BARE = (

@@ -16,7 +16,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import archive, runs, table
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error, give_up
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.run_log import INTERRUPTED, RESULT
+from horovod_dpsgd.training.storage.run_log import INTERRUPTED, RESULT
 
 SLOW = 50  # runs
 

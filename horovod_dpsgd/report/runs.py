@@ -14,10 +14,10 @@ from horovod_dpsgd.report import archive
 from horovod_dpsgd.report.data_sets import DataSet, distinct_names
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import model_folder, upgrade
-from horovod_dpsgd.training.recipe import WATCHING, Recipe, shaping
+from horovod_dpsgd.training.config.recipe import WATCHING, Recipe, shaping
 from horovod_dpsgd.training.result import what_was_trained
-from horovod_dpsgd.training.run_log import INTERRUPTED, METRICS, RESULT, whole_lines
+from horovod_dpsgd.training.storage import model_folder, upgrade
+from horovod_dpsgd.training.storage.run_log import INTERRUPTED, METRICS, RESULT, whole_lines
 
 # Keys of a recipe that do not tell two settings apart: runs that differ only in these share a row.
 INDIFFERENT = WATCHING | {

@@ -5,12 +5,21 @@ from typing import TYPE_CHECKING
 from horovod_dpsgd import lazily
 
 if TYPE_CHECKING:
-    from horovod_dpsgd.training import checkpoint
-    from horovod_dpsgd.training.cli import main
-    from horovod_dpsgd.training.recipe import Recipe
+    from horovod_dpsgd.training.config.recipe import Recipe
+    from horovod_dpsgd.training.startup.cli import main
+    from horovod_dpsgd.training.storage import checkpoint
     from horovod_dpsgd.training.task import Batch, Order, Score, Task
 
 __all__ = ["Batch", "Order", "Recipe", "Score", "Task", "checkpoint", "main"]
 __getattr__ = lazily.importer(
-    __name__, {"main": "cli", "Recipe": "recipe", **dict.fromkeys(("Batch", "Order", "Score", "Task"), "task")}
+    __name__,
+    {
+        "Batch": "task",
+        "Order": "task",
+        "Recipe": "config.recipe",
+        "Score": "task",
+        "Task": "task",
+        "checkpoint": "storage",
+        "main": "startup.cli",
+    },
 )

@@ -10,7 +10,7 @@ from horovod_dpsgd.algorithms.averaging import restored
 from horovod_dpsgd.diagnostics import dynamics, intervals
 from horovod_dpsgd.diagnostics.derivatives import same_draws
 from horovod_dpsgd.job.seeds import generator
-from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.task import Batch, Task, split, to_device
 
 

@@ -8,13 +8,15 @@ import numpy as np
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.pytorch import timeline
-from horovod_dpsgd.training import checkpoint, coordinators, initial_model, messages
+from horovod_dpsgd.training import coordinators, messages
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import Heldout
-from horovod_dpsgd.training.recipe import Recipe
 from horovod_dpsgd.training.result import epochs_of, outcome_of, resources_of
-from horovod_dpsgd.training.run_log import INTERRUPTED
 from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.startup import initial_model
 from horovod_dpsgd.training.step import TrainingStep
+from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.run_log import INTERRUPTED
 from horovod_dpsgd.training.task import Task
 
 ADVICE_AFTER_SECONDS = 300  # before that, the waits of the start-up would distort the advice on bottlenecks

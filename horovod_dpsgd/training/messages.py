@@ -10,12 +10,12 @@ from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.job.signals import AUTO_MINUTES
 from horovod_dpsgd.pytorch.timeline import Activity
-from horovod_dpsgd.training import batch_norm, device, kernels
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.result import what_was_trained
-from horovod_dpsgd.training.run_log import describe_speed
 from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.startup import batch_norm, device, kernels
+from horovod_dpsgd.training.storage.run_log import describe_speed
 from horovod_dpsgd.training.task import Task
 
 LONG_WAIT = 0.2  # of a run's time

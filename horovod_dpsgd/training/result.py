@@ -11,11 +11,11 @@ from horovod_dpsgd.algorithms.averaging import consensus_distance
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system import machine
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.measured import StepRecord, mean, median
-from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.run_log import versions
 from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.storage.run_log import versions
 from horovod_dpsgd.training.task import Task
 
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology

@@ -12,14 +12,14 @@ from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.timeline import Timeline
-from horovod_dpsgd.training.best_model import BestModel
+from horovod_dpsgd.training.config.from_recipe import make_schedule
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.divergence import DivergenceWatch
-from horovod_dpsgd.training.from_recipe import make_schedule
 from horovod_dpsgd.training.measured import StepRecord
-from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.run_log import RunLog, SilentRunLog, git_revision
+from horovod_dpsgd.training.startup.task_checks import check_classes
+from horovod_dpsgd.training.storage.best_model import BestModel
+from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Task
-from horovod_dpsgd.training.task_checks import check_classes
 
 
 class RunState:

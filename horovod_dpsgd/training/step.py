@@ -7,10 +7,11 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.pytorch import timeline
-from horovod_dpsgd.training import diagnostics, kernels
+from horovod_dpsgd.training import diagnostics
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.startup import kernels
 from horovod_dpsgd.training.task import Batch, split
 
 

@@ -49,7 +49,7 @@ def test_unequal_hosts_are_refused():
 @pytest.mark.parametrize("keys", [{"algo": "ssgd"}, {"diagnostics": True}, {"ranks_per_learner": True}])
 def test_recipes_refuse_what_cannot_have_several_ranks(keys):
     pytest.importorskip("pydantic")
-    from horovod_dpsgd.training.recipe import Recipe
+    from horovod_dpsgd.training.config.recipe import Recipe
 
     with pytest.raises(ValueError, match="ranks_per_learner"):
         Recipe(task="t", model="m", lr=0.1, batch_size=8, max_steps=1, **{"ranks_per_learner": "host"} | keys)

@@ -8,7 +8,7 @@ import torch
 from conftest import slow
 from torch import nn, optim
 
-from benchmarks.stacked.learners import SimulatedLearners
+from benchmarks.measurements.stacked.learners import SimulatedLearners
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.rescaling import Rescaler, slow_momentum
 from horovod_dpsgd.mixing import Mixing, refusal

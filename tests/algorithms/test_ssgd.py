@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from conftest import HUNG, REPOSITORY, find_program
 
-from benchmarks.harness.mpi import is_mpich
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.harness.mpi import is_mpich
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd.algorithms import ssgd
 
 PROGRAM = str(find_program("ssgd_without_horovod.py"))

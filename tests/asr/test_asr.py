@@ -17,9 +17,10 @@ from benchmarks.asr.levels import levels
 from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.speech_task import SpeechTask
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.training import Recipe, recipe_file
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.config.from_recipe import make_schedule
 from horovod_dpsgd.training.evaluation import evaluate_alone
-from horovod_dpsgd.training.from_recipe import make_schedule
 
 RECIPES = Path(benchmarks.asr.__file__).parent / "recipes"
 SMALL = {"layers": 1, "cells": 6, "bottleneck": None}

@@ -7,7 +7,7 @@ import pytest
 from support.speech import spoken
 
 from benchmarks.asr import decoding
-from benchmarks.asr.alignment import Aligner
+from benchmarks.asr.loading.alignment import Aligner
 from benchmarks.asr.phones import PHONE_STATES, phone_states_of_senones, phones_of
 
 

@@ -16,13 +16,14 @@ from export.speech import from_kaldi, prepared
 from support.inference_commands import evaluate, predict, refusal, train
 from support.speech import RATE, spoken, write
 
-from benchmarks.asr import audio, corpora
+from benchmarks.asr.loading import audio, corpora
 from benchmarks.asr.phones import PHONES, phone_states_of_senones
 from benchmarks.asr.speech_task import SpeechTask, mask_frequencies
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training import Recipe, model_folder, saved_model
+from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.evaluation import evaluate_alone
-from horovod_dpsgd.training.run_folder import read_result
+from horovod_dpsgd.training.storage import model_folder, saved_model
+from horovod_dpsgd.training.storage.run_folder import read_result
 
 
 @pytest.fixture(scope="module")

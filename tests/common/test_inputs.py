@@ -6,7 +6,7 @@ from conftest import error_line
 
 from benchmarks.common import inputs
 from benchmarks.common.trained_model import Prediction, Request
-from benchmarks.cv.image_tables import COLUMNS
+from benchmarks.cv.loading.image_tables import COLUMNS
 from benchmarks.inference import output
 from benchmarks.nlp.inference import inputs as text_inputs
 from horovod_dpsgd.errors import DataError, UserError

@@ -29,15 +29,17 @@ from torchvision.transforms import v2
 
 import benchmarks.cv
 from benchmarks.common.cache import cache_folder
-from benchmarks.cv import class_folders, datasets, image_task, in_memory
+from benchmarks.cv import image_task
 from benchmarks.cv.image_task import ImageTask
-from benchmarks.cv.images import BatchRequest, first_of_each_class
-from benchmarks.cv.on_disk import DecodedBatch, OnDiskImages
-from benchmarks.cv.preprocessing import CenterCrop
-from benchmarks.cv.views import Views
-from benchmarks.harness import mpi
+from benchmarks.cv.loading import class_folders, datasets, in_memory
+from benchmarks.cv.loading.images import BatchRequest, first_of_each_class
+from benchmarks.cv.loading.on_disk import DecodedBatch, OnDiskImages
+from benchmarks.cv.loading.preprocessing import CenterCrop
+from benchmarks.cv.loading.views import Views
+from benchmarks.measurements.harness import mpi
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.training import Recipe, recipe_file
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.evaluation import evaluate_alone
 from horovod_dpsgd.training.task import Part, Sampler
 

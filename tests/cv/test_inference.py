@@ -12,8 +12,9 @@ from PIL import Image
 from support.inference_commands import evaluate, predict, refusal, train
 
 from benchmarks.cv.tasks import TASKS
-from horovod_dpsgd.training import Recipe, recipe_file
-from horovod_dpsgd.training.run_folder import read_result
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.storage.run_folder import read_result
 
 COLORS = {"=red": (200, 0, 0), "blue": (0, 0, 200), "green": (0, 200, 0)}
 TRAINING = {"model": "mlp", "lr": 0.05, "batch_size": 9, "max_steps": 30, "eval_every": 10}

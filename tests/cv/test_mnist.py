@@ -20,7 +20,7 @@ import pytest
 import torch
 
 from benchmarks.cv import mnist
-from benchmarks.cv.idx import parse
+from benchmarks.cv.loading.idx import parse
 from horovod_dpsgd.errors import DataError
 
 RNG = np.random.default_rng(0)

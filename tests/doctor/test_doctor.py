@@ -11,8 +11,8 @@ import pytest
 import torch
 from conftest import HUNG, REPOSITORY, mpi_library, run
 
-from benchmarks.harness.mpi import is_mpich
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.harness.mpi import is_mpich
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 from horovod_dpsgd.doctor import __main__ as command
 from horovod_dpsgd.doctor import findings, probes
 from horovod_dpsgd.doctor.findings import Facts

@@ -12,9 +12,9 @@ from support.inference_commands import evaluate, predict, refusal, train
 
 from benchmarks import tasks
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.training import model_folder, saved_model
-from horovod_dpsgd.training.command_recipe import recipe_of
-from horovod_dpsgd.training.run_folder import read_result
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.storage import model_folder, saved_model
+from horovod_dpsgd.training.storage.run_folder import read_result
 
 CONV_NET = REPOSITORY / "examples/own_network.py"
 NETWORKS = """

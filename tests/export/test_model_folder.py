@@ -14,7 +14,8 @@ from benchmarks.cv.image_task import ImageTask
 from benchmarks.nlp.language_task import LanguageTask
 from export.language import TRAINING, save_base
 from horovod_dpsgd.export import _write
-from horovod_dpsgd.training import Recipe, model_folder
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.storage import model_folder
 
 transformers = pytest.importorskip("transformers")
 

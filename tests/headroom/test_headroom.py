@@ -13,8 +13,8 @@ from conftest import REPOSITORY, environment, find_program, python_with_pytorch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks import headroom_check
-from benchmarks.harness.mpi import mpirun
+from benchmarks.measurements import headroom_check
+from benchmarks.measurements.harness.mpi import mpirun
 from benchmarks.paper.launch import JobResults
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom import __main__ as command
@@ -28,8 +28,9 @@ from horovod_dpsgd.headroom.search import Boundary, Search, find_boundary, helps
 from horovod_dpsgd.headroom.spec import LINE, TrialSpec
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.system import launching
-from horovod_dpsgd.training import cli, command_recipe, recipe_file
-from horovod_dpsgd.training.from_recipe import make_schedule
+from horovod_dpsgd.training.config import command_recipe, recipe_file
+from horovod_dpsgd.training.config.from_recipe import make_schedule
+from horovod_dpsgd.training.startup import cli
 
 SEEDS = (0, 1, 2)
 
@@ -388,7 +389,7 @@ def test_scripts_that_cannot_be_judged(ask, capsys, tmp_path, script, complaint)
         ("from horovod_dpsgd.training import main as go\ngo()", True),
         ("from horovod_dpsgd import training\ntraining.main()", True),
         ("from horovod_dpsgd.training import *\nmain()", True),
-        ("import horovod_dpsgd.training.cli\nhorovod_dpsgd.training.cli.main()", True),
+        ("import horovod_dpsgd.training.startup.cli\nhorovod_dpsgd.training.cli.main()", True),
         ("import horovod_dpsgd.training as loop\nloop.main()", True),
         ('"""Unlike horovod_dpsgd.training.main()."""\nmain()', False),
         ("from horovod_dpsgd.training import schedules\nmain(schedules)", False),

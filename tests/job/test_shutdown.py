@@ -6,7 +6,7 @@ import sys
 import pytest
 from conftest import HUNG, find_program, run
 
-from benchmarks.harness import mpi
+from benchmarks.measurements.harness import mpi
 
 pytestmark = pytest.mark.mpi
 

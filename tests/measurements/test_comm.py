@@ -17,9 +17,9 @@ from conftest import HUNG, REPOSITORY, python_with_pytorch, run
 
 from benchmarks.comm import exchange, measurements, methods, report, step_overhead
 from benchmarks.comm import run as run_all
-from benchmarks.harness import loops, measure, models, output, shared_options, speed
-from benchmarks.two_hosts import netns
-from benchmarks.two_hosts.netns import why_not
+from benchmarks.measurements.harness import loops, measure, models, output, shared_options, speed
+from benchmarks.measurements.two_hosts import netns
+from benchmarks.measurements.two_hosts.netns import why_not
 from horovod_dpsgd import gossip
 from horovod_dpsgd.job import connecting
 
@@ -309,7 +309,7 @@ def test_run_measures_what_is_missing_and_writes_tables(tmp_path):
 @pytest.mark.slow
 def test_run_measures_time_and_bytes_between_the_hosts_it_is_given(tmp_path):
     """The hosts are emulated, but run.py treats them as real ones, since it is started on one of them."""
-    world = [sys.executable, "-m", "benchmarks.two_hosts", "--timeout", str(HUNG)]
+    world = [sys.executable, "-m", "benchmarks.measurements.two_hosts", "--timeout", str(HUNG)]
     command = ["--hosts", "host1:1,host2:1", "--quick", "--runs", str(tmp_path), "--only", "exchange-two-hosts"]
     run([*world, python_with_pytorch(), str(COMM / "run.py"), *command], HUNG, 0)
     folder = tmp_path / "comm-hosts-quick"
@@ -353,7 +353,7 @@ def test_real_hosts_are_for_what_is_measured_between_hosts_and_have_no_limit():
     for job in there:
         command = job.command()
         assert command[command.index("-np") :][:4:3] == ["-np", "node1:1,node2:1"]
-        assert not {"benchmarks.two_hosts", "--rate"} & set(command)
+        assert not {"benchmarks.measurements.two_hosts", "--rate"} & set(command)
     assert len({job.name for job in there}) == len(there)
 
 

@@ -5,14 +5,14 @@ from dataclasses import replace
 import pytest
 from conftest import REPOSITORY
 
-from benchmarks.comparison import __main__ as command
-from benchmarks.comparison import plan
-from benchmarks.comparison.job import measure
-from benchmarks.comparison.learner import initial_weights
-from benchmarks.comparison.plan import Run
-from benchmarks.comparison.report import report, share_of_batches
-from benchmarks.comparison.runs import missing
-from benchmarks.harness.store import read
+from benchmarks.measurements.comparison import __main__ as command
+from benchmarks.measurements.comparison import plan
+from benchmarks.measurements.comparison.job import measure
+from benchmarks.measurements.comparison.learner import initial_weights
+from benchmarks.measurements.comparison.plan import Run
+from benchmarks.measurements.comparison.report import report, share_of_batches
+from benchmarks.measurements.comparison.runs import missing
+from benchmarks.measurements.harness.store import read
 from horovod_dpsgd.errors import DataError, UserError
 
 PUBLISHED = REPOSITORY / "results/comparison"

@@ -7,8 +7,8 @@ from contextlib import closing
 
 import pytest
 
-from benchmarks.harness import proxy
-from benchmarks.harness.fork_server import ForkServer
+from benchmarks.measurements.harness import proxy
+from benchmarks.measurements.harness.fork_server import ForkServer
 
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")

@@ -14,12 +14,12 @@ import torch
 from conftest import REPOSITORY, environment, python_with_pytorch, slow
 from torch import nn
 
-from benchmarks.stacked import __main__ as stacked_command
-from benchmarks.stacked import summary
-from benchmarks.stacked.networks import Networks, UnrolledLSTM
+from benchmarks.measurements.stacked import __main__ as stacked_command
+from benchmarks.measurements.stacked import summary
+from benchmarks.measurements.stacked.networks import Networks, UnrolledLSTM
 from benchmarks.tasks import find
 from horovod_dpsgd.errors import ModelError, UserError
-from horovod_dpsgd.training import recipe_file
+from horovod_dpsgd.training.config import recipe_file
 
 BENCHMARKS = REPOSITORY / "benchmarks"
 TASKS = {  # algorithms, and settings that make the recipe small
@@ -36,7 +36,15 @@ LEARNERS = 3
 
 def stacked(task: str, output: Path, *words: str, status: int = 0) -> str:
     recipe = BENCHMARKS / f"{task.replace('/', '/recipes/')}.yaml"
-    command = [python_with_pytorch(), "-m", "benchmarks.stacked", "--recipe", str(recipe), "--device", "cpu"]
+    command = [
+        python_with_pytorch(),
+        "-m",
+        "benchmarks.measurements.stacked",
+        "--recipe",
+        str(recipe),
+        "--device",
+        "cpu",
+    ]
     done = subprocess.run(
         [*command, "--output", str(output), *words], capture_output=True, text=True, env=environment(), check=False
     )
@@ -90,7 +98,7 @@ def test_what_cannot_be_stacked_is_refused(tmp_path):
         Networks(task, "cpu")
     error = stacked("nlp/novels-cpu", tmp_path / "map.jsonl", "--vary", "algo=adpsgd", status=2)
     refused = "algo adpsgd: stacked networks support ssgd, ssgd-star, dpsgd"
-    assert error == f"python -m benchmarks.stacked: error: {refused}\n"
+    assert error == f"python -m benchmarks.measurements.stacked: error: {refused}\n"
 
 
 @pytest.mark.parametrize(

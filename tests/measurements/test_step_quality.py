@@ -1,4 +1,4 @@
-"""The simulated methods, the tuning and the measure of `benchmarks.step_quality`."""
+"""The simulated methods, the tuning and the measure of `benchmarks.measurements.step_quality`."""
 
 import itertools
 import json
@@ -10,10 +10,10 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from benchmarks.step_quality import __main__ as command
-from benchmarks.step_quality import results as stored_runs
-from benchmarks.step_quality.llama import TOKENS_AT_ONCE, Llama
-from benchmarks.step_quality.training import Run, make_settings, train
+from benchmarks.measurements.step_quality import __main__ as command
+from benchmarks.measurements.step_quality import results as stored_runs
+from benchmarks.measurements.step_quality.llama import TOKENS_AT_ONCE, Llama
+from benchmarks.measurements.step_quality.training import Run, make_settings, train
 
 RUN = Run("ddp", learners=1, width=64, batch=8, steps=16, seed=0, lr=0.016, beta_2=0.95)
 VOCABULARY = 20

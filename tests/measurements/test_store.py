@@ -3,7 +3,7 @@ import multiprocessing
 
 import pytest
 
-from benchmarks.harness.store import ResultStore, read
+from benchmarks.measurements.harness.store import ResultStore, read
 
 
 def test_results_are_found_by_their_settings_also_in_an_older_file(tmp_path):

@@ -8,7 +8,7 @@ import pytest
 from conftest import REPOSITORY, environment, find_program
 from support.hub import weights_or_skip
 
-from nlp.test_dialogues import write
+from nlp.loading.test_dialogues import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache")]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

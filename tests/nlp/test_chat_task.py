@@ -8,11 +8,11 @@ from support.sample_text import recipe
 from benchmarks.nlp import chat_task as chat_module
 from benchmarks.nlp import models
 from benchmarks.nlp.chat_task import ChatTask
-from benchmarks.nlp.chat_template import Conversation
-from benchmarks.nlp.messages import exchange
+from benchmarks.nlp.loading.chat_template import Conversation
+from benchmarks.nlp.loading.messages import exchange
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training.task import split
-from nlp.test_dialogues import save_tokenizer, transformers, write
+from nlp.loading.test_dialogues import save_tokenizer, transformers, write
 
 pytestmark = pytest.mark.usefixtures("cache")
 TURNS = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}</s> {% endfor %}"

@@ -14,14 +14,15 @@ from support import sample_text
 from support.inference_commands import evaluate, predict, refusal, train
 
 from benchmarks.nlp.inference.spelling import Spelling
-from benchmarks.nlp.messages import exchange
+from benchmarks.nlp.loading.messages import exchange
+from benchmarks.nlp.loading.tokenizing import Encoder, ExistingTokenizer
 from benchmarks.nlp.tasks import TASKS
-from benchmarks.nlp.tokenizing import Encoder, ExistingTokenizer
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.training import Recipe, recipe_file
-from horovod_dpsgd.training.run_folder import read_result
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.storage.run_folder import read_result
+from nlp.loading.test_dialogues import save_tokenizer, transformers, write
 from nlp.test_chat_task import TEMPLATE, small_model
-from nlp.test_dialogues import save_tokenizer, transformers, write
 from nlp.test_passage_task import TOKENS
 
 pytestmark = pytest.mark.usefixtures("cache")

@@ -17,7 +17,7 @@ from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.nlp.models import hugging_face
 from benchmarks.nlp.models.transformer import CausalAttention, Shape, Transformer
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.training.recipe_file import load, parse_settings
+from horovod_dpsgd.training.config.recipe_file import load, parse_settings
 
 RECIPES = REPOSITORY / "benchmarks/nlp/recipes"
 SMALL = {"width": 24, "hidden": 40, "heads": 4, "layers": 3}

@@ -18,16 +18,17 @@ from torch import nn
 
 import benchmarks.nlp
 from benchmarks.common.options import parse
-from benchmarks.nlp import corpora, encoder_task, language_task, prepare, texts, token_files, unigram
+from benchmarks.nlp import encoder_task, language_task, prepare, unigram
 from benchmarks.nlp.language_task import DataOptions, LanguageTask
+from benchmarks.nlp.loading import corpora, texts, token_files
+from benchmarks.nlp.loading.texts import Text, WholeText
+from benchmarks.nlp.loading.tokenizing import Encoder, TrainedTokenizer
 from benchmarks.nlp.tasks import TASKS
-from benchmarks.nlp.texts import Text, WholeText
-from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.training.command_recipe import recipe_of
-from horovod_dpsgd.training.from_recipe import make_schedule
-from horovod_dpsgd.training.recipe import Recipe
-from horovod_dpsgd.training.recipe_file import load
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.config.from_recipe import make_schedule
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.config.recipe_file import load
 from horovod_dpsgd.training.task import Part, Sampler
 
 pytest.importorskip("tokenizers")

@@ -13,7 +13,7 @@ from benchmarks.paper.measurement import of_landscape
 from benchmarks.paper.points import Points
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.runs import NEEDED, Run
-from horovod_dpsgd.training.command_recipe import recipe_of
+from horovod_dpsgd.training.config.command_recipe import recipe_of
 from paper.test_paper import cells_of
 
 RUNS = [mnist.BY_SSGD.job(0), mnist.BY_DPSGD.job(0)]

@@ -21,8 +21,8 @@ from benchmarks.asr import speech_task
 from benchmarks.common import lora
 from benchmarks.common.options import parse
 from benchmarks.cv import image_task, models
-from benchmarks.cv.datasets import DATA_SETS
-from benchmarks.harness.mpi import mpirun
+from benchmarks.cv.loading.datasets import DATA_SETS
+from benchmarks.measurements.harness.mpi import mpirun
 from benchmarks.nlp import encoder_task, language_task
 from benchmarks.nlp import models as language_models
 from benchmarks.paper import cv, dead_units, launch, measurement, mnist, published, tables
@@ -31,8 +31,9 @@ from benchmarks.paper.experiment import Outcomes
 from benchmarks.paper.points import Points
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training import cli, recipe_file
-from horovod_dpsgd.training.command_recipe import read_recipe, recipe_of
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.config.command_recipe import read_recipe, recipe_of
+from horovod_dpsgd.training.startup import cli
 
 SCALES = ("cpu", "paper")
 

@@ -16,7 +16,7 @@ from benchmarks.paper.catalogue import EXPERIMENTS
 from benchmarks.paper.launch import JobResults, Workspace
 from benchmarks.paper.runtime import METHODS
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training.command_recipe import recipe_of
+from horovod_dpsgd.training.config.command_recipe import recipe_of
 
 PLACE = Workspace(Path("runs"), ("mpirun", "-np", "{np}"))
 RUNTIME = EXPERIMENTS["runtime"]

@@ -27,8 +27,8 @@ SOAK = REPOSITORY / "tests/reliability/soak.py"
 STOPPED = "stopped (SIGSTOP), DPSGD"
 SLOW = (  # only with --soak, because the file beside each has a cheaper test of the same fault
     "stopped (SIGSTOP), SSGD",  # job/test_shutdown.py
-    "killed in forward, DPSGD",  # training/test_checkpoint.py
-    "killed in forward, SSGD",  # training/test_checkpoint.py
+    "killed in forward, DPSGD",  # training/storage/test_checkpoint.py
+    "killed in forward, SSGD",  # training/storage/test_checkpoint.py
     "a data loader's worker dies",  # cv/test_cv.py
 )
 # Two are enough, as horovodrun becomes mpirun: one learner that is killed, and one that exits

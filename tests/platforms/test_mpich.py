@@ -9,7 +9,7 @@ import time
 import pytest
 from conftest import HUNG, MPICH, REPOSITORY, environment, find_program, mpi_library, python_with_pytorch, run, slow
 
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 
 pytestmark = [
     pytest.mark.mpi,

@@ -8,7 +8,7 @@ from pathlib import Path
 from conftest import REPOSITORY
 
 from horovod_dpsgd import __version__, mixing
-from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.config.recipe import Recipe
 
 FOLDERS = ("docs", "examples", "results", "benchmarks", "hostfiles", "patches")
 PAGES = [*REPOSITORY.glob("*.md"), *(page for name in FOLDERS for page in (REPOSITORY / name).rglob("*.md"))]

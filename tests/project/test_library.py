@@ -7,6 +7,7 @@ import subprocess
 import sys
 import zipfile
 from importlib import import_module
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,20 @@ def test_modules_that_have_moved_keep_their_released_names():
             raise
         assert not [name for name in names if not hasattr(found, name)], f"{module} has lost these names"
         assert found.__name__ != module, "the module itself, and not a second copy"
+
+
+@pytest.mark.parametrize("module", ["two_hosts", "stacked.summary", "data_layouts"])
+def test_commands_that_have_moved_run_by_their_released_names(loaded_python, module):
+    if module != "two_hosts":
+        pytest.importorskip("torchvision")
+    old = run([loaded_python, "-m", f"benchmarks.{module}", "--help"], HUNG, 0)
+    new = run([loaded_python, "-m", f"benchmarks.measurements.{module}", "--help"], HUNG, 0)
+    assert old.stdout.startswith("usage:") and old.stdout == new.stdout
+
+
+def test_a_package_that_has_moved_has_only_its_own_modules():
+    assert import_module("benchmarks.harness.mpi") is import_module("benchmarks.measurements.harness.mpi")
+    assert find_spec("benchmarks.harness.absent") is None
 
 
 @pytest.mark.parametrize("is_a_fork_of_ours", [False, True])

@@ -14,7 +14,7 @@ from conftest import HUNG, REPOSITORY, environment
 from support.hub import weights_or_skip
 from support.speech import RATE, spoken
 
-from benchmarks.harness import mpi
+from benchmarks.measurements.harness import mpi
 from horovod_dpsgd import console
 from horovod_dpsgd.elastic.__main__ import free_address
 

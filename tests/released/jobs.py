@@ -6,7 +6,7 @@ from pathlib import Path
 
 from conftest import HUNG, REPOSITORY, environment, python_with_pytorch
 
-from benchmarks.harness import mpi
+from benchmarks.measurements.harness import mpi
 
 SAMPLES = REPOSITORY / "tests/released/samples"
 SAVED, END = 10, 16  # the steps of a run's checkpoint, and of its result

@@ -8,7 +8,7 @@ import pytest
 from conftest import REPOSITORY, find_program, slow
 
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training import model_folder, saved_model
+from horovod_dpsgd.training.storage import model_folder, saved_model
 from released.jobs import END, SAMPLES, SAVED, launch, train
 
 pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Python 3.14 will, by default, filter")]

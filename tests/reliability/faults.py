@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
-from benchmarks.harness.mpi import mpirun
+from benchmarks.measurements.harness.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY
 from horovod_dpsgd.system.launching import environment
-from horovod_dpsgd.training import checkpoint
+from horovod_dpsgd.training.storage import checkpoint
 
 PROGRAM = REPOSITORY / "tests/reliability/faulty_train.py"
 LEARNERS, EVERY, AT_STEP = 3, 10, 25  # a checkpoint every 10 steps; the fault happens at step 25, on learner 1

@@ -5,7 +5,7 @@ import math
 
 from benchmarks.paper import launch
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training.command_recipe import recipe_of
+from horovod_dpsgd.training.config.command_recipe import recipe_of
 
 
 def write_run(folder, algo="dpsgd", seed=0, error=2.5, noise_std=0.0, steps=50, lr=1.0, **config):

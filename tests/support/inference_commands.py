@@ -11,8 +11,8 @@ from unittest import mock
 
 import pytest
 
-from horovod_dpsgd.training import run_folder
 from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.storage import run_folder
 
 
 def train(recipe, task, learners, folder):

@@ -18,7 +18,7 @@ import socket
 import sys
 import weakref
 
-from benchmarks.harness.fork_server import ForkServer
+from benchmarks.measurements.harness.fork_server import ForkServer
 from horovod_dpsgd.elastic.startup.sitecustomize import write_whole_lines
 from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception
 
@@ -85,7 +85,8 @@ def _load_training() -> None:
     import benchmarks.nlp.tasks  # noqa: F401
     import horovod_dpsgd.training.loop  # noqa: F401
     from benchmarks.cv.mnist_task import MnistTask
-    from horovod_dpsgd.training import Recipe, consistency
+    from horovod_dpsgd.training import Recipe
+    from horovod_dpsgd.training.startup import consistency
 
     consistency.library_digest()  # which is cached
     # Caches the synthetic digits

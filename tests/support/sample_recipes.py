@@ -8,7 +8,7 @@ import conftest
 import yaml
 
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.training import recipe_file
+from horovod_dpsgd.training.config import recipe_file
 
 error_line = partial(conftest.error_line, RecipeError)
 BASE = {"task": "mnist", "model": "mlp", "lr": 0.5, "batch_size": 100, "max_steps": 50}

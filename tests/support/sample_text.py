@@ -7,9 +7,9 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.nlp.language_task import LanguageTask
-from benchmarks.nlp.texts import Part, Text, WholeText
-from benchmarks.nlp.tokenizing import Encoder, TrainedTokenizer
-from horovod_dpsgd.training.recipe import Recipe
+from benchmarks.nlp.loading.texts import Part, Text, WholeText
+from benchmarks.nlp.loading.tokenizing import Encoder, TrainedTokenizer
+from horovod_dpsgd.training.config.recipe import Recipe
 
 WORDS = ["the", "whale", "and", "a", "ship", "sailing", "north", "again", "é", "<unk>"]
 PARTS = {"train": 300, "valid": 60, "test": 40}

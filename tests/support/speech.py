@@ -10,7 +10,7 @@ import soundfile
 import torch
 from torchaudio.functional import lfilter
 
-from benchmarks.asr.writing import PreparedWriter, Utterance
+from benchmarks.asr.loading.writing import PreparedWriter, Utterance
 
 Arrays = tuple[np.ndarray, np.ndarray]
 

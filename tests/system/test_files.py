@@ -8,12 +8,12 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from training.test_checkpoint import save_steps
+from training.storage.test_checkpoint import save_steps
 
 from horovod_dpsgd.integrations.elastic.saving import numbered_folders
 from horovod_dpsgd.system.checkpoint_files import write_state
 from horovod_dpsgd.system.files import move_folder
-from horovod_dpsgd.training import checkpoint
+from horovod_dpsgd.training.storage import checkpoint
 
 
 class Killed(BaseException):

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from horovod_dpsgd import training
 from horovod_dpsgd.terminal.command_line import bytes_of, count
-from horovod_dpsgd.training import cli
+from horovod_dpsgd.training.startup import cli
 
 RECIPES = REPOSITORY / "benchmarks/cv/recipes"
 OPTIONS = sorted(
@@ -128,7 +128,8 @@ def test_what_is_no_count_is_said(text):
 
 @pytest.mark.costly
 def test_commands_that_start_others_and_tasks_of_decoded_images_do_not_wait_for_torchvision():
-    modules = "benchmarks.reproduce, benchmarks.headroom_check, benchmarks.stacked.__main__, benchmarks.cv.image_task"
+    modules = "benchmarks.reproduce, benchmarks.measurements.headroom_check, "
+    modules += "benchmarks.measurements.stacked.__main__, benchmarks.cv.image_task"
     script = f"import sys, {modules}; sys.exit('torchvision' in sys.modules)"
     run([sys.executable, "-c", script], timeout=HUNG, status=0)
 
@@ -144,16 +145,16 @@ COMMANDS = [
     "benchmarks.comm.exchange",
     "benchmarks.comm.run",
     "benchmarks.cv.mnist",
-    "benchmarks.headroom_check",
+    "benchmarks.measurements.headroom_check",
     "benchmarks.landscape",
     "benchmarks.model_costs",
     "benchmarks.nlp.prepare",
     "reliability.__main__",
     "benchmarks.reproduce",
     "benchmarks.runtime.__main__",
-    "benchmarks.stacked.__main__",
-    "benchmarks.stacked.summary",
-    "benchmarks.two_hosts.__main__",
+    "benchmarks.measurements.stacked.__main__",
+    "benchmarks.measurements.stacked.summary",
+    "benchmarks.measurements.two_hosts.__main__",
 ]
 
 

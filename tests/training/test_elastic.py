@@ -13,7 +13,7 @@ from benchmarks.paper.landscape.solutions import open_runs
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training import run_folder, saved_model
+from horovod_dpsgd.training.storage import run_folder, saved_model
 
 pytestmark = pytest.mark.mpi
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
@@ -141,7 +141,7 @@ def test_what_needs_a_fixed_group_is_refused(elastic, tmp_path, option):
 def test_a_folder_belongs_to_one_job(tmp_path):
     run_folder.claim(tmp_path, False, "ours")
     (tmp_path / "config.yaml").touch()
-    code = f"from horovod_dpsgd.training.run_folder import *; folder = Path({str(tmp_path)!r}); "
+    code = f"from horovod_dpsgd.training.storage.run_folder import *; folder = Path({str(tmp_path)!r}); "
     code += "claim(folder, False, 'ours'); print('joined'); claim(folder, True, 'other')"
     done = run([sys.executable, "-c", code], HUNG, 1)
     assert "joined" in done.stdout and "another job is writing" in done.stderr

@@ -17,9 +17,11 @@ from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job import signals
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
-from horovod_dpsgd.training import Score, Task, checkpoint, recipe_file, run_folder, saved_model
+from horovod_dpsgd.training import Score, Task
+from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.run_folder import read_result
+from horovod_dpsgd.training.storage import checkpoint, run_folder, saved_model
+from horovod_dpsgd.training.storage.run_folder import read_result
 
 PROGRAM = find_program("overfits.py")
 Overfits = runpy.run_path(str(PROGRAM))["Overfits"]

@@ -18,7 +18,8 @@ from benchmarks.cv.models import imagenet
 from benchmarks.nlp import models as language_models
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
-from horovod_dpsgd.training import Recipe, checkpoint, frozen_base
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.storage import checkpoint, frozen_base
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")

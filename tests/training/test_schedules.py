@@ -10,8 +10,8 @@ import torch
 from torch.optim import lr_scheduler
 
 import benchmarks.cv
-from horovod_dpsgd.training import recipe_file
-from horovod_dpsgd.training.from_recipe import make_schedule
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.config.from_recipe import make_schedule
 from horovod_dpsgd.training.schedules import (
     constant,
     cosine_decay,

@@ -1,7 +1,7 @@
 """A training program under `horovod-dpsgd elastic -H` loses a host. It runs on host1 of two emulated hosts.
 
-    lost_host.py whole-life FOLDER PYTHON            every way to lose, watch, stop and resume a job
-    lost_host.py STEP FOLDER TRAIN.py ARGUMENTS      host2 loses its power at STEP (0: never), for five seconds
+lost_host.py whole-life FOLDER PYTHON            every way to lose, watch, stop and resume a job
+lost_host.py STEP FOLDER TRAIN.py ARGUMENTS      host2 loses its power at STEP (0: never), for five seconds
 """
 
 import json
@@ -16,7 +16,7 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.two_hosts.netns import on_host
+from benchmarks.measurements.two_hosts.netns import on_host
 
 folder = Path(sys.argv[2])
 folder.mkdir(parents=True, exist_ok=True)

@@ -8,7 +8,7 @@ import pytest
 from conftest import HUNG, REPOSITORY
 from support.hub import weights_or_skip
 
-from benchmarks.two_hosts.netns import run_on_host1, sshd, why_not
+from benchmarks.measurements.two_hosts.netns import run_on_host1, sshd, why_not
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 

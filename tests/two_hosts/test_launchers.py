@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from conftest import HUNG, REPOSITORY
 
-from benchmarks.harness.mpi import is_mpich
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.harness.mpi import is_mpich
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 
 WHO_IS_WHERE = str(Path(__file__).with_name("who_is_where.py"))
 

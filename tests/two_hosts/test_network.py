@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from conftest import HUNG, mpi_library, slow
 
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 from two_hosts.test_launchers import mpirun_hosts
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
@@ -36,7 +36,7 @@ def test_ranks_listen_where_the_others_reach_them(loaded_python, tmp_path):
 EXCHANGE = """
 import torch
 import horovod_dpsgd as dpsgd
-from benchmarks.harness.measure import bytes_sent
+from benchmarks.measurements.harness.measure import bytes_sent
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.parameters import FlatParameters

@@ -7,7 +7,7 @@ import sys
 import pytest
 from conftest import HUNG, REPOSITORY
 
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 
 LEARNER = """
 import os, signal, sys, time
@@ -55,7 +55,7 @@ def test_a_job_is_asked_to_end_and_queued_again(tmp_path, launcher):
     script = (REPOSITORY / "hostfiles/slurm.sbatch").read_text().replace(f"# launch=({launcher}", f"launch=({launcher}")
     (tmp_path / "slurm.sbatch").write_text(script.replace("--mpi=pmix", "--mpi=none"))  # these learners do not use MPI
     (tmp_path / "slurm").mkdir()
-    slurm = ["sh", str(REPOSITORY / "benchmarks/two_hosts/slurm.sh"), str(tmp_path / "slurm")]
+    slurm = ["sh", str(REPOSITORY / "benchmarks/measurements/two_hosts/slurm.sh"), str(tmp_path / "slurm")]
     done = run_on_host1([*slurm, "sh", "-c", JOB], timeout=HUNG, cwd=tmp_path)
     log = (tmp_path / "log").read_text()
     assert "Restarts=1" in done.stdout, done.stdout + done.stderr + log
@@ -65,7 +65,7 @@ def test_a_job_is_asked_to_end_and_queued_again(tmp_path, launcher):
 def test_srun_without_pmix_starts_learners_on_two_hosts(tmp_path, loaded_python):
     (tmp_path / "train.py").write_text(WITHOUT_MPI)
     (tmp_path / "slurm").mkdir()
-    slurm = ["sh", str(REPOSITORY / "benchmarks/two_hosts/slurm.sh"), str(tmp_path / "slurm")]
+    slurm = ["sh", str(REPOSITORY / "benchmarks/measurements/two_hosts/slurm.sh"), str(tmp_path / "slurm")]
     srun = ["srun", "--mpi=none", "--nodes=2", "--ntasks=2", loaded_python, "train.py"]
     done = run_on_host1([*slurm, *srun], timeout=HUNG, cwd=tmp_path)
     for rank in (0, 1):
@@ -79,7 +79,7 @@ def test_a_task_of_an_elastic_array_is_requeued_and_joins_again(tmp_path, loaded
     command.write_text(f'#!/bin/sh\nshift\nexec {loaded_python} -m horovod_dpsgd.elastic "$@"\n')
     command.chmod(0o755)
     (tmp_path / "slurm").mkdir()
-    slurm = ["sh", str(REPOSITORY / "benchmarks/two_hosts/slurm.sh"), str(tmp_path / "slurm")]
+    slurm = ["sh", str(REPOSITORY / "benchmarks/measurements/two_hosts/slurm.sh"), str(tmp_path / "slurm")]
     scene = [sys.executable, str(REPOSITORY / "tests/two_hosts/slurm_array.py"), loaded_python, str(tmp_path)]
     env = {"PYTHONPATH": f"{REPOSITORY}:{REPOSITORY / 'tests'}"}
     done = run_on_host1([*slurm, *scene], timeout=HUNG, cwd=tmp_path, env=env)

@@ -4,8 +4,8 @@ import pytest
 import simulated_gpu
 from conftest import HUNG, REPOSITORY, python_with_pytorch
 
-from benchmarks.harness.mpi import is_mpich
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.harness.mpi import is_mpich
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 
 REASON = why_not() or simulated_gpu.why_not()
 TRAIN = "-m simulated_gpu.kernels benchmarks/cv/train.py --device cuda --synthetic --batch-size 16 --max-steps 3"

@@ -8,7 +8,7 @@ import sys
 import pytest
 from conftest import HUNG, REPOSITORY, find_program, mpi_library
 
-from benchmarks.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 from two_hosts.test_launchers import mpirun_hosts
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]

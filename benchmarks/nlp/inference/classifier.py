@@ -11,21 +11,23 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common import classification
-from benchmarks.common.data_record import count_among
 from benchmarks.common.inputs import with_cells
+from benchmarks.common.loading.data_record import count_among
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
 from benchmarks.common.wording import abridged
-from benchmarks.nlp import labelled, layouts, passage_task
+from benchmarks.nlp import passage_task
 from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, logits_of, make_classifier
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.text_model import TextModel
+from benchmarks.nlp.loading import labelled, layouts
+from benchmarks.nlp.loading.tokenizing import for_transformers
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.tokenizing import for_transformers
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import Batch, model_folder, saved_model
+from horovod_dpsgd.training import Batch
+from horovod_dpsgd.training.storage import model_folder, saved_model
 from horovod_dpsgd.training.task import to_device
 
 Sample = tuple[Any, str]  # a text or the tokens of a passage, and the name of its class

@@ -6,10 +6,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks.common import inputs, tables
-from benchmarks.common.columns import holds_predictions
+from benchmarks.common import inputs
+from benchmarks.common.loading import tables
+from benchmarks.common.loading.columns import holds_predictions
 from benchmarks.common.trained_model import Request
-from benchmarks.nlp import layouts
+from benchmarks.nlp.loading import layouts
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
 

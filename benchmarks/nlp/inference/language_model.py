@@ -8,22 +8,21 @@ from typing import Any
 
 import torch
 
-from benchmarks.common.data_record import count_among
 from benchmarks.common.inputs import with_cells
+from benchmarks.common.loading.data_record import count_among
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part, progress
-from benchmarks.nlp import corpora, dialogues, layouts, messages, models, token_files
+from benchmarks.nlp import models
 from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.generation import Continuation
 from benchmarks.nlp.inference.spelling import Spelling
 from benchmarks.nlp.inference.text_model import TextModel
 from benchmarks.nlp.language_task import RECORDED, DataOptions, LanguageTask, digests
-from benchmarks.nlp.models import hugging_face, output_layer
-from benchmarks.nlp.models.own import OwnLanguageModel
-from benchmarks.nlp.split_files import paths_of
-from benchmarks.nlp.texts import Part, WholeText, line_parts
-from benchmarks.nlp.tokenizing import (
+from benchmarks.nlp.loading import corpora, dialogues, layouts, messages, token_files
+from benchmarks.nlp.loading.split_files import paths_of
+from benchmarks.nlp.loading.texts import Part, WholeText, line_parts
+from benchmarks.nlp.loading.tokenizing import (
     END_OF_TEXT,
     Encoder,
     ExistingTokenizer,
@@ -31,6 +30,8 @@ from benchmarks.nlp.tokenizing import (
     for_transformers,
     read_tokenizer,
 )
+from benchmarks.nlp.models import hugging_face, output_layer
+from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, ModelError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say

@@ -3,7 +3,7 @@
 import re
 from functools import cache
 
-from benchmarks.nlp.tokenizing import LINE_ENDS, NEWLINE, Encoder
+from benchmarks.nlp.loading.tokenizing import LINE_ENDS, NEWLINE, Encoder
 
 # Byte-level tokenizers write a visible byte as in Latin-1, and the others as the characters from 256 on
 INVISIBLE = [byte for byte in range(256) if not chr(byte).isprintable() or chr(byte) == " "]

@@ -6,14 +6,14 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from benchmarks.common.tables import MissingColumn
+from benchmarks.common.loading.tables import MissingColumn
 from benchmarks.common.trained_model import Evaluation, TrainedModel
+from benchmarks.nlp.loading.split_files import paths_of
+from benchmarks.nlp.loading.tokenizing import FILE, SavedTokenizer
 from benchmarks.nlp.models import hugging_face
-from benchmarks.nlp.split_files import paths_of
-from benchmarks.nlp.tokenizing import FILE, SavedTokenizer
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.training import model_folder
+from horovod_dpsgd.training.storage import model_folder
 
 Data = TypeVar("Data")
 

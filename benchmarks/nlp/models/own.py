@@ -7,7 +7,7 @@ from torch import nn
 
 from benchmarks.common.own_network import OwnNetwork
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.task_checks import warn_once
+from horovod_dpsgd.training.startup.task_checks import warn_once
 
 TRIAL_TOKENS = 8
 TOLERANCE = 1e-4  # for rounding errors in a logit

@@ -17,15 +17,17 @@ from horovod_dpsgd.mixing import refusal
 from horovod_dpsgd.script.elastic.run import ElasticRun
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state.registered import pack_json, unpack_json
-from horovod_dpsgd.training import consistency, frozen_base, job_recipe, model_folder, run_folder, upgrade
+from horovod_dpsgd.training.config import job_recipe
+from horovod_dpsgd.training.config.from_recipe import make_optimizer, make_settings
+from horovod_dpsgd.training.config.recipe import Recipe, shaping
 from horovod_dpsgd.training.coordinators.attendance import Attendance
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_among_living
-from horovod_dpsgd.training.from_recipe import make_optimizer, make_settings
 from horovod_dpsgd.training.measured import mean, median
-from horovod_dpsgd.training.recipe import Recipe, shaping
-from horovod_dpsgd.training.run_log import RunLog, SilentRunLog
 from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.startup import consistency
+from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, upgrade
+from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog
 from horovod_dpsgd.training.task import Batch, Part
 
 

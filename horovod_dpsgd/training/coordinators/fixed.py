@@ -15,13 +15,13 @@ from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import is_launched
-from horovod_dpsgd.training import checkpoint, frozen_base, model_folder, upgrade
+from horovod_dpsgd.training.config.from_recipe import make_algorithm
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together, own_are_averaged
-from horovod_dpsgd.training.from_recipe import make_algorithm
 from horovod_dpsgd.training.result import measurements_of, staleness
-from horovod_dpsgd.training.run_log import RESULT
 from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.storage import checkpoint, frozen_base, model_folder, upgrade
+from horovod_dpsgd.training.storage.run_log import RESULT
 from horovod_dpsgd.training.task import Batch, Part
 
 SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations

@@ -389,8 +389,8 @@ def recipe():
     """The algorithm of a recipe, in the training loop's steps and resumed on the way."""
     if not find_spec("pydantic"):  # only the library is installed
         return
-    from horovod_dpsgd.training.from_recipe import make_algorithm
-    from horovod_dpsgd.training.recipe import Recipe
+    from horovod_dpsgd.training.config.from_recipe import make_algorithm
+    from horovod_dpsgd.training.config.recipe import Recipe
 
     keys = {"task": "t", "model": "m", "lr": 0.05, "batch_size": 12, "max_steps": STEPS, "optimizer": "lamb"}
     keys |= {"weight_decay": 0.1, "exempt_vectors": False, "clip_norm": 0.1, "betas": (0.9, 0.999)}

@@ -10,8 +10,8 @@ from pathlib import Path
 
 from benchmarks.cv import image_task
 from benchmarks.cv.models import NAMES, imagenet
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.recipe import Recipe
 from tests.support import problems
 
 image_task.SYNTHETIC_HELDOUT = 8

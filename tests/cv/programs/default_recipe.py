@@ -1,4 +1,4 @@
-"""The held-out error of the default recipe with simulated learners, several times faster than by `benchmarks.stacked`.
+"""The held-out error of the default recipe with simulated learners, several times faster than by stacked runs.
 
     python tests/cv/programs/default_recipe.py LEARNERS,... SEEDS [options of train.py]
 
@@ -13,9 +13,9 @@ import torch
 from benchmarks.cv import mnist_task
 from horovod_dpsgd import topology
 from horovod_dpsgd.job.seeds import seed_everything
-from horovod_dpsgd.training.command_recipe import recipe_of
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.config.from_recipe import make_schedule
 from horovod_dpsgd.training.evaluation import evaluate_alone
-from horovod_dpsgd.training.from_recipe import make_schedule
 from horovod_dpsgd.training.task import Part, Sampler
 
 

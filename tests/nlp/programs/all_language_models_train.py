@@ -11,8 +11,8 @@ from pathlib import Path
 import transformers
 
 from benchmarks.nlp.language_task import LanguageTask
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.recipe import Recipe
 from tests.support import problems
 
 STEPS = 3

@@ -14,8 +14,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map
 
 from benchmarks import tasks
-from horovod_dpsgd.training import trial_step
-from horovod_dpsgd.training.command_recipe import recipe_of
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.startup import trial_step
 
 RANKS = 16
 MODELS = {

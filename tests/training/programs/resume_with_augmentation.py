@@ -8,9 +8,9 @@ from pathlib import Path
 
 import torch
 
-from horovod_dpsgd.training import checkpoint
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.recipe import Recipe
+from horovod_dpsgd.training.storage import checkpoint
 from horovod_dpsgd.training.task import Score, Task
 from tests.support import problems
 

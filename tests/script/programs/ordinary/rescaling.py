@@ -10,7 +10,7 @@ import torch
 from ordinary.common import learners, mixed, train
 
 import horovod_dpsgd as dpsgd
-from benchmarks.stacked.learners import SimulatedLearners
+from benchmarks.measurements.stacked.learners import SimulatedLearners
 from horovod_dpsgd.algorithms.rescaling import profiles, slow_momentum
 from tests.support import problems
 
@@ -94,7 +94,7 @@ def check_noise_that_learners_share_is_not_made_up_for() -> None:
 @patch.object(profiles, "FIRST_STEP", 10)
 @patch.object(slow_momentum, "START_STEP", 10)
 def check_simulated_learners_take_the_same_steps() -> None:
-    """With the methods that `benchmarks.step_quality` compares."""
+    """With the methods that `benchmarks.measurements.step_quality` compares."""
     adamw = partial(torch.optim.AdamW, lr=0.01, betas=(0.9, 0.9))
     for options in (
         {"rescale_updates": True},

@@ -1,0 +1,1 @@
+"""Read speech corpora, turn them into features and alignments, and load the result."""

@@ -1,0 +1,207 @@
+"""Find the splits of a speech corpus in any of the `layouts`, and choose the held-out part."""
+
+import zlib
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from statistics import median_low
+
+from benchmarks.asr.loading.layouts import (
+    AUDIO,
+    OTHER_AUDIO,
+    RecordedUtterance,
+    below,
+    from_rows,
+    kaldi_style,
+    librispeech,
+    speech_commands,
+    with_transcripts,
+)
+from benchmarks.common.loading import splits
+from benchmarks.common.loading.columns import FILE_NAMES, SPLIT_NAMES, Columns
+from benchmarks.common.loading.listing import Listing, subfolders
+from benchmarks.common.loading.manifests import Manifests
+from benchmarks.common.wording import abridged
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.terminal.progress import say
+
+LAYOUTS = (
+    "a table of files and transcripts, NAME.txt beside each recording, a file text (Kaldi style), *.trans.txt "
+    "(LibriSpeech), or validation_list.txt (Speech Commands). Unpack archives and WebDataset shards first"
+)
+COLUMNS = {
+    "file": ("audio", f"{FILE_NAMES} audio_file_path audio_path audio_file wav wav_path wav_file_name", "id audio_id"),
+    "text": ("text sentence transcript transcription", "normalized_text words wrd"),
+    "speaker": ("speaker_id client_id spk_id", "speaker spk speaker_name"),
+    "split": SPLIT_NAMES,
+    "offset": ("offset", "start start_time"),
+    "duration": ("duration",),
+    "end": ("end end_time",),
+}
+Chosen = Mapping[str, str | None]
+
+
+def find(
+    train: Path, heldout: Path | None, fraction: float | None, columns: Chosen | None = None
+) -> dict[str, list[RecordedUtterance]]:
+    """Return the utterances of the parts "train", "heldout" and maybe "test". Raises DataError for unusable data.
+
+    Held out is the corpus `heldout`, or a `fraction` of the speakers. Without either, it is the validation or test
+    split of `train`, or else a tenth of the speakers. columns: of manifests, by their roles in `COLUMNS`.
+    """
+    if heldout and fraction:
+        raise DataError("--heldout and --heldout-fraction exclude each other")
+    corpus = _Corpus(train, columns, whole=bool(heldout or fraction))
+    training = corpus.first_of(["train"])
+    if heldout:
+        held = _Corpus(heldout, columns, whole=True).first_of(splits.HELD_OUT)
+        if held[0].split not in splits.HELD_OUT:
+            held = [replace(spoken, split=split_of_heldout(heldout)) for spoken in held]
+    else:
+        held = [] if fraction else next(filter(None, map(corpus.split, splits.HELD_OUT)), [])
+    if not held:
+        training, held = _hold_out(training, fraction or splits.FRACTION, train)
+    parts = {"train": training, "heldout": held}
+    try:
+        if held[0].split != "test" and (test := corpus.split("test")) and test != training:
+            check_audio({"test": test})
+            parts["test"] = test
+    except DataError as problem:  # training does not need it
+        say(f"warning: the test split is not prepared: {problem}")
+    return parts
+
+
+def split_of_heldout(heldout: Path) -> str:
+    """Return the split that --heldout stands for, by its name."""
+    return "test" if splits.named_in(heldout.absolute().name) == "test" else "valid"
+
+
+def read(folder: Path) -> list[RecordedUtterance]:
+    """Return the utterances of a folder that has no manifest. Raises DataError for an unknown layout."""
+    if not (utterances := _without_manifest(folder)):
+        raise DataError(f"{folder} has an unknown layout, or no utterances: it should hold {LAYOUTS}")
+    return utterances
+
+
+class _Corpus:
+    """The splits of a folder or manifest. whole: read all of LibriSpeech or Speech Commands, as if it had no splits."""
+
+    def __init__(self, data: Path, columns: Chosen | None, whole: bool = False) -> None:
+        if not data.exists():
+            raise DataError(f"{data} is not a folder or a manifest")
+        self.data, self.root = data, data.parent if data.is_file() else data
+        self.has_lists = not whole and (data / "validation_list.txt").is_file()
+        self.folders: list[Path] = []
+        self.manifests: Manifests | None = None
+        if (data / "text").is_file() or (data / "validation_list.txt").is_file():
+            return
+        is_librispeech = any(below(data, "**/*.trans.txt"))
+        if data.is_dir() and not (whole and is_librispeech):
+            self.folders = [path for path in subfolders(data) if splits.named_in(path.name)]
+        if not is_librispeech:
+            listing, given = Listing(self.root, (*AUDIO, *OTHER_AUDIO)), [data] if data.is_file() else None
+            named = Columns(COLUMNS, "text", "--{}-column NAME", columns or {})
+            self.manifests = Manifests(listing, named, given, "pass one of them in place of the folder")
+            for line in self.manifests.remarks:
+                say(line)
+
+    def split(self, name: str) -> list[RecordedUtterance]:
+        """Return the utterances of a split, or none if it is missing or has no transcripts."""
+        return [spoken if spoken.split == name else replace(spoken, split=name) for spoken in self._read(name)]
+
+    def _read(self, name: str) -> list[RecordedUtterance]:
+        if self.has_lists:
+            return _reported(speech_commands(self.data).get(name, []), f"{self.data} (Speech Commands, {name})")
+        if found := self._from_tables([name, ""] if name == "train" else [name]):
+            return found
+        folder = splits.folder_of(name, self.folders)
+        found = _without_manifest(folder) if folder else []
+        if folder and not found and name != "train":
+            say(f"{folder} has no transcripts: it is left for prediction")
+        return found
+
+    def first_of(self, names: Sequence[str]) -> list[RecordedUtterance]:
+        """Return the first of these splits that exists, or all utterances if there are no splits."""
+        found = next(filter(None, map(self.split, names)), [])
+        named = self.manifests.split_names() if self.manifests else set()
+        if not found and (not named or (self.data.is_file() and len(named) == 1)):  # such a file may have any name
+            found = self._from_tables(["", *named])
+        others = sorted(named | {path.name for path in self.folders})
+        if not found and not others and not self.has_lists:
+            found = _without_manifest(self.data)
+        for problem in self.manifests.problems[:3] if self.manifests else ():
+            if not found:
+                raise DataError(problem)
+            say(f"not read: {problem}")
+        if not found and (others or self.has_lists):
+            problem = f"{self.data} has no {names[0]} split with transcripts"
+            raise DataError(f"{problem}: pass the folder or manifest of another ({abridged(others)})")
+        return found or read(self.data)
+
+    def _from_tables(self, names: Sequence[str]) -> list[RecordedUtterance]:
+        parts = [rows for name in names for rows in self.manifests.rows(name)] if self.manifests else []
+        utterances = [spoken for rows in parts if any(rows.cells["text"]) for spoken in from_rows(self.root, rows)]
+        tables = abridged([rows.table.path for rows in parts], 2)
+        if parts and not utterances and names[0] != "test":
+            raise DataError(f"{tables}: the column {parts[0].table.columns['text']} has no transcripts")
+        return _reported(sorted(utterances, key=lambda spoken: spoken.name), f"{tables} (manifest)")
+
+
+def _without_manifest(folder: Path) -> list[RecordedUtterance]:
+    if (folder / "text").is_file():
+        return _reported(kaldi_style(folder), f"{folder} (Kaldi style)")
+    if any(below(folder, "**/*.trans.txt")):
+        return _reported(librispeech(folder), f"{folder} (LibriSpeech)")
+    if (folder / "validation_list.txt").is_file():
+        parts = speech_commands(folder)
+        return _reported(parts["train"] + parts["valid"], f"{folder} (Speech Commands)")
+    return _reported(with_transcripts(folder), f"{folder} (a transcript beside each recording)")
+
+
+def _reported(utterances: list[RecordedUtterance], source: str) -> list[RecordedUtterance]:
+    if utterances:
+        speakers = {spoken.speaker for spoken in utterances}
+        say(f"found {len(utterances):,} utterances of {len(speakers):,} speakers in {source}")
+    return utterances
+
+
+def _hold_out(
+    utterances: list[RecordedUtterance], fraction: float, data: Path
+) -> tuple[list[RecordedUtterance], list[RecordedUtterance]]:
+    """Split by speaker, or by utterance if there is only one speaker."""
+    groups, kind = [spoken.speaker.encode() for spoken in utterances], "speakers"
+    if len({spoken.speaker for spoken in utterances if spoken.words}) == 1:
+        groups, kind = [spoken.name.encode() for spoken in utterances], "utterances of the only speaker"
+    sizes = Counter(group for group, spoken in zip(groups, utterances, strict=True) if spoken.words)
+    if len(sizes) < 2:
+        raise DataError(f"{data} has fewer than two transcripts, so none can be held out")
+    # In a corpus of volunteers, one of them may have spoken far more than the whole fraction
+    limit = max(fraction * len(groups), 2 * median_low(sizes.values()))
+    eligible = [name for name, size in sizes.items() if size <= limit]
+    held = {eligible[index] for index in splits.held_out(eligible, fraction * len(sizes) / len(eligible)) or [0]}
+    parts: tuple[list[RecordedUtterance], list[RecordedUtterance]] = [], []
+    for spoken, group in zip(utterances, groups, strict=True):
+        parts[group in held].append(spoken)
+    say(f"holding out {len(held):,} of {len(sizes):,} {kind}: {len(parts[1]) / len(groups):.0%} of the utterances")
+    return parts
+
+
+def earlier_split(folder: Path, fraction: float) -> dict[str, list[RecordedUtterance]]:
+    """Return the parts by a threshold on the speakers' checksums, to finish a preparation that began with these."""
+    parts: dict[str, list[RecordedUtterance]] = {"train": [], "heldout": []}
+    for spoken in _without_manifest(folder):
+        parts["heldout" if zlib.crc32(spoken.speaker.encode()) < fraction * 2**32 else "train"].append(spoken)
+    return parts
+
+
+def check_audio(parts: dict[str, list[RecordedUtterance]]) -> None:
+    """Raise DataError if no utterance of a part has its audio file, before any work is done."""
+    for name, part in parts.items():
+        if not any(spoken.audio and spoken.audio.exists() for spoken in part):
+            first = part[0]
+            where = f"no audio for {first.name}: {first.name}.*, audio/{first.name}.* or a line in wav.scp is expected"
+            where += ", and one in segments if there is such a file"
+            if first.audio:
+                where = f"{first.audio} does not exist, nor is it in a folder above or in {Path.cwd()}"
+            raise DataError(f"none of the {len(part):,} utterances of the {name} part has its file: {where}")

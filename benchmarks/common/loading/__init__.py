@@ -1,0 +1,1 @@
+"""Read what data sets of all kinds have: folders, tables, labels and splits."""

@@ -1,0 +1,310 @@
+"""Find and read manifests: tables with a file and its label or transcript in each row."""
+
+import os
+import re
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import NamedTuple
+
+from benchmarks.common.loading import splits, strays, tables, unpacking
+from benchmarks.common.loading.columns import Columns, are_predictions
+from benchmarks.common.loading.listing import Listing, split_of
+from benchmarks.common.loading.tables import as_text
+from benchmarks.common.wording import abridged
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.terminal.progress import bar
+
+USUAL = re.compile(r"metadata|manifest|labels|annotations|^validated\.|\.(parquet|arrow)$", re.IGNORECASE)
+# Kaggle's template has made-up labels, and `datasets` leaves copies of its rows
+NOT_DATA = re.compile(r"submission|prediction|^cache-.*\.arrow$", re.IGNORECASE)
+BITS = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True}  # in one-hot columns
+
+
+class Table(NamedTuple):
+    """A manifest. split: what its name or folder says, or ""; columns: the name of each, by role.
+
+    one_hot: a column for each class, if there is no label column. `columns` then has the first of them as the label.
+    """
+
+    path: Path
+    split: str
+    columns: dict[str, str]
+    one_hot: tuple[str, ...] = ()
+
+
+class Rows(NamedTuple):
+    """The rows of a table in one split, by column, as an object for each of a million rows would be too large.
+
+    files: as `Listing.locate` returns them; cells: the text of each other role; missing: the rows whose file was not
+    found, and is as the table names it; split_cells: the text of the split column, if there is one.
+    """
+
+    table: Table
+    files: list[str]
+    cells: dict[str, list[str]]
+    missing: set[int]
+    split_cells: list[str]
+
+    def where_split(self, fits: Callable[[str], bool], root: Path) -> "Rows":
+        """Return the rows for which `fits` accepts what names their split: a cell, the table's path or their folder."""
+        path = os.path.relpath(self.table.path, root) if self.table.split else ""
+        cells = self.split_cells or [""] * len(self.files)
+        kept = [row for row, file in enumerate(self.files) if fits(cells[row] or path or file.rpartition("/")[0])]
+        others = {role: [column[row] for row in kept] for role, column in self.cells.items()}
+        missing = {index for index, row in enumerate(kept) if row in self.missing}
+        return Rows(self.table, [self.files[row] for row in kept], others, missing, [cells[row] for row in kept])
+
+
+class Manifests:
+    """The manifests of a data set: the `given` ones, or else those in the listing.
+
+    tables: those that are used; problems: why others cannot be, though they look like manifests; remarks: lines for the
+    user. Raises DataError if several could hold the same split; `choice` then says how to select one.
+
+    are_optional: the data have labels without tables. A faulty one is then no error, and `keep_usable` must be called.
+    by_header_only: a search takes every table whose header has the columns, and no other (for `Recipe.legacy`).
+    """
+
+    def __init__(
+        self,
+        listing: Listing,
+        columns: Columns,
+        given: Sequence[Path] | None,
+        choice: str,
+        are_optional: bool = False,
+        by_header_only: bool = False,
+    ) -> None:
+        self.listing, self.columns, self.choice = listing, columns, choice
+        self.are_optional, self.by_header_only = are_optional, by_header_only
+        self.problems: list[str] = []
+        self.remarks: list[str] = []
+        self._read: dict[Path, dict[str, Rows]] = {}
+        if given is not None:
+            self.tables = [self._table(path) for path in given]
+        else:
+            self.tables = self._search() if are_optional else self._one_for_each_split(self._search())
+        if not self.tables and any(columns.chosen.values()):
+            raise DataError(next(iter(self.problems), f"a column was named, but {listing.root} has no table with it"))
+        self.remarks += tables.missing_shards([table.path for table in self.tables])
+
+    def _split(self, table: Path) -> str:
+        names = os.path.relpath(table, self.listing.root).split("/")
+        return next(filter(None, map(splits.named_in, reversed(names))), "")
+
+    def _table(self, path: Path) -> Table:
+        """Return a table with or without a header, or with one-hot columns. Raises DataError if it is no manifest."""
+        try:
+            return Table(path, self._split(path), self.columns.of(path, self.listing))
+        except tables.MissingColumn:
+            if self.columns.target != "label" or self.columns.chosen.get("label"):
+                raise
+            if not (one_hot := self._one_hot_columns(path)):
+                raise
+        columns = self.columns._replace(chosen={**self.columns.chosen, "label": one_hot[0]})
+        return Table(path, self._split(path), columns.find(path, columns.header(path)), one_hot)
+
+    def _one_hot_columns(self, path: Path) -> tuple[str, ...]:
+        """Return the columns of zeros and ones, if there are several, and most of the first rows have a one in them."""
+        header = self.columns.header(path)
+        if not (files := self.columns.candidates("file", header)):
+            return ()
+        rows = islice(tables.records(path, files), tables.ROWS)
+        others = [name for name in header if name not in files and name not in self.columns.chosen.values()]
+        bits = [{name: BITS.get(as_text(row.get(name)).lower()) for name in others} for row in rows]
+        names = tuple(name for name in others if 2 * sum(row[name] is None for row in bits) < len(bits))
+        labelled = sum(any(row[name] for name in names) for row in bits)
+        return names if len(names) > 1 and 2 * labelled > len(bits) else ()
+
+    def _search(self) -> list[Table]:
+        """Return the manifests. Results, and tables without a label column, only count if there is nothing better."""
+        paths = sorted(self.listing.tables + ([] if self.by_header_only else self.listing.lists))
+        headers = dict(self._headers(paths))
+        results = [] if self.by_header_only else [path for path in headers if strays.holds_results(path, headers[path])]
+        if self.are_optional:  # then a column of predictions outweighs a documented name
+            results = [path for path in headers if path in results or strays.has_predictions(headers[path])]
+        found = list(self._manifests({path: header for path, header in headers.items() if path not in results}))
+        if not (found or self.problems or self.are_optional):
+            found = list(self._manifests({path: headers[path] for path in results}))
+        elif results:
+            self.remarks.append(f"not read, as they seem to hold results: {abridged(results)}; {self.choice}")
+        return found
+
+    def _headers(self, paths: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
+        """Yield the tables that may be manifests, with the names of their columns."""
+        for relative in paths:
+            name = os.path.basename(relative)
+            is_usual = has_usual_name(name)
+            if NOT_DATA.search(name) or (relative.count("/") > 1 and not is_usual):
+                continue
+            path = self.listing.root / relative
+            may_hold_anything = path.suffix.lower() in (".json", ".txt")
+            if may_hold_anything and any(path.with_suffix(end).exists() for end in self.listing.suffixes):
+                continue  # notes on a single file
+            try:
+                header = self.columns.header(path)
+            except DataError as error:
+                is_needed = is_usual and not self.are_optional and not strays.holds_results(relative, [])
+                if is_needed and tables.reader_of(path) and not may_hold_anything:  # a damaged train.csv ends the run
+                    raise
+                if not may_hold_anything or (is_usual and path.suffix == ".json"):
+                    self.problems.append(str(error))
+                continue
+            # A run that takes every table may have been trained on predictions, if folders could not label its samples
+            if are_predictions(header) and not (self.by_header_only and (is_usual or len(self.listing.counts) < 2)):
+                self.remarks.append(f"not read: {path}, which holds predictions")
+            else:
+                yield relative, header
+
+    def _manifests(self, headers: dict[str, list[str]]) -> Iterator[Table]:
+        """Yield the tables that have the columns, and then, for the other splits, those whose cells show them."""
+        covered, lacking = set[str](), {}
+        has_numbers = any(name and name.isdecimal() for name in self.columns.chosen.values())
+        for relative, header in sorted(headers.items(), key=lambda item: item[0] in self.listing.lists):
+            path = self.listing.root / relative
+            try:
+                columns = self.columns.of(path, self.listing) if has_numbers else self.columns.find(path, header)
+                table = Table(path, self._split(path), columns)
+            except tables.MissingColumn as error:
+                names_a_file = any(cell.strip().lower().endswith(self.listing.suffixes) for cell in header)
+                is_list = path.suffix == ".txt" or (names_a_file and self.columns.target == "label")
+                is_likely = has_usual_name(path.name) or self.columns.candidates("file", header)
+                if is_likely or (is_list and not self.by_header_only):
+                    lacking[path] = str(error)
+            except DataError as error:
+                if not self.are_optional:
+                    raise
+                self.problems.append(str(error))
+            else:
+                if path.suffix != ".txt" or not covered & {table.split, ""}:
+                    covered.add(table.split)
+                    yield table
+        for path, problem in lacking.items():
+            if not (self.by_header_only or self.are_optional or covered & {self._split(path), ""}):
+                try:
+                    yield self._table(path)
+                    continue
+                except DataError as error:
+                    problem = str(error)
+            if path.suffix == ".txt":
+                self.remarks.append(f"not read: {problem}")
+            elif self._split(path) == "test":
+                self.remarks.append(f"{path} has no {self.columns.target}s: it is left for prediction")
+            else:
+                self.problems.append(problem)
+
+    def keep_usable(self, check: Callable[[str, list[Rows]], None]) -> None:
+        """Keep the optional tables that can be read and pass `check`, which gets a split and rows or raises DataError.
+
+        Shards are judged together, and so are tables of one name in several folders. Those for training come first.
+        """
+        sets: dict[tuple[str, str], list[Table]] = defaultdict(list)
+        for table in sorted(self.tables, key=lambda table: table.split in splits.HELD_OUT):
+            sets[table.split, tables.SHARD_NUMBER.sub("", table.path.name)].append(table)
+        self.tables = []
+        for (split, _), some in sets.items():
+            try:
+                read = {table.path: self._by_split(table) for table in some}
+                check(split, [rows for by_split in read.values() for rows in by_split.values()])
+            except DataError as error:
+                self.problems.append(str(error))
+            else:
+                self.tables += some
+                self._read |= read
+        self.tables = self._one_for_each_split(self.tables)
+
+    def _one_for_each_split(self, found: list[Table]) -> list[Table]:
+        """Return a table, or a set of shards, for each split. Common Voice's validated.tsv repeats its train.tsv."""
+        by_split: dict[str, list[Table]] = defaultdict(list)
+        for table in found:
+            by_split[table.split].append(table)
+        unsplit = by_split.pop("", [])
+        if "train" not in by_split:
+            by_split[""] = [table for table in unsplit if USUAL.search(table.path.name)] or unsplit
+        valid = by_split["valid"]
+        by_split["valid"] = [t for t in valid if splits.spelling_in(str(t.path)) in splits.FIRST_CHOICE] or valid
+        for split, some in by_split.items():
+            names, folders = [table.path.name for table in some], {table.path.parent for table in some}
+            one_in_each_folder = len(folders) == len(some) and all(name.startswith("metadata.") for name in names)
+            if not one_in_each_folder and not (len(folders) == 1 and tables.are_shards(names)):
+                listed = abridged([table.path for table in some])
+                raise DataError(f"several tables could hold the {split or 'train'} split ({listed}): {self.choice}")
+        chosen = [table for some in by_split.values() for table in some]
+        if unread := [table.path for table in unsplit + valid if table not in chosen]:
+            self.remarks.append(f"not read: {abridged(unread)}; {self.choice}")
+        return chosen
+
+    def rows(self, split: str) -> list[Rows]:
+        """Return the rows of a split, or for "" those of no split. Tables of other splits are not read."""
+        needed = [table for table in self.tables if table.split in (split, "") or "split" in table.columns]
+        if unread := [table for table in needed if table.path not in self._read]:
+            with bar(f"reading {self.listing.root}", len(unread), "table", leave=False) as progress:
+                for table in unread:
+                    self._read[table.path] = self._by_split(table)
+                    progress.update()
+            self.listing.free_indexes()
+        return [self._read[table.path][split] for table in needed if split in self._read[table.path]]
+
+    def split_names(self) -> set[str]:
+        """Return the splits that the tables have, as far as they have been read."""
+        return {split for table in self.tables for split in self._read.get(table.path, [table.split])} - {""}
+
+    def unlisted(self) -> set[str]:
+        """Return the files that no table names, outside the folders of held-out splits. Empty if a table is unread."""
+        if len(self._read) < len(self.tables):
+            return set()
+        others = self.listing.files.difference(*(rows.files for read in self._read.values() for rows in read.values()))
+        return {file for file in others if split_of(file) not in splits.HELD_OUT}
+
+    def _by_split(self, table: Table) -> dict[str, Rows]:
+        # In JSON, a key such as offset may first appear after the rows that were inspected
+        roles = table.columns if tables.reader_of(table.path) is not tables.json_rows else self.columns.usual
+        others = {role: table.columns.get(role, role) for role in roles if role not in ("file", "split")}
+        others = {role: column for role, column in others.items() if self.columns.chosen.get(role) != ""}
+        by_split: dict[str, Rows] = defaultdict(lambda: Rows(table, [], {role: [] for role in others}, set(), []))
+        scope = self.listing.scope(table.path)
+        if tables.holds_files(table.path, table.columns["file"]):
+            records = unpacking.records(table.path, table.columns["file"], [*table.columns.values(), *table.one_hot])
+        else:
+            records = tables.records(table.path, list(table.columns.values()))
+        for record in records:
+            if table.one_hot:
+                record[table.columns["label"]] = _one_hot_label(record, table)
+            name = as_text(record.get(table.columns["file"]))
+            target = as_text(record.get(others[self.columns.target]))
+            cell = as_text(record.get(table.columns["split"])) if "split" in table.columns else ""
+            split = cell and splits.canonical(cell)
+            file = self.listing.locate(name, table.path, scope, table.split or split, target) if name else None
+            rows = by_split[split or table.split or _split_by_folder(file or name, target)]
+            if file is None:
+                rows.missing.add(len(rows.files))
+            rows.files.append(file or name)
+            if "split" in table.columns:
+                rows.split_cells.append(sys.intern(cell))
+            for role, column in others.items():
+                rows.cells[role].append(sys.intern(as_text(record.get(column))))
+        if not by_split and table.split != "test":
+            raise DataError(f"{table.path} has no rows")
+        return dict(by_split)
+
+
+def has_usual_name(table: str) -> bool:
+    return bool(USUAL.search(table) or splits.named_in(table))
+
+
+def _one_hot_label(record: dict[str, object], table: Table) -> str:
+    """Return the column that has a one, or "" if none has."""
+    bits = {name.strip(): BITS.get(as_text(record.get(name)).lower() or "0") for name in table.one_hot}
+    names = [name for name, bit in bits.items() if bit is not False]
+    if len(names) > 1 or None in bits.values():
+        has = "several labels" if len(names) > 1 else "a label that is neither 0 nor 1"
+        file = as_text(record.get(table.columns["file"]))
+        raise DataError(f"{table.path}: {file} has {has} ({abridged(names)}), but a sample must have exactly one class")
+    return "".join(names)
+
+
+def _split_by_folder(file: str, label: str) -> str:
+    """Return the split whose folder holds a file. The folder of a class named train or test does not count."""
+    return split_of(file.rsplit(f"{label}/", 1)[0] if label.lower() in splits.SPLITS else file)

@@ -1,0 +1,1 @@
+"""Find, decode and augment the images of a data set."""

@@ -1,0 +1,69 @@
+"""Decide whether the folders of a data set are classes, mere storage such as images/, or strays such as results/."""
+
+import os
+import re
+import unicodedata
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from benchmarks.common.loading import splits, strays
+from benchmarks.common.loading.listing import Listing, raise_unreadable, subfolders, walk
+from benchmarks.common.wording import abridged
+from horovod_dpsgd.errors import DataError
+
+IMAGES = re.compile(r"(jpeg|png|all_)?(images?|imgs?)|jpe?g|png|all|data", re.IGNORECASE)
+ANNOTATIONS = re.compile(r"annotations?|labels?|masks|trimaps|segmentation\w*|ground_?truth|gt", re.IGNORECASE)
+NUMBERED = re.compile(r"(.*[-_ ])?(images|part|batch|shard|chunk|fold)[-_ ]?\d+", re.IGNORECASE)
+UNREAD_IMAGES = (".heic", ".heif", ".jxl", ".dcm", ".nii", ".nii.gz", ".dng", ".cr2", ".nef", ".arw", ".tar", ".zip")
+MANIFEST = "list the images in a metadata.csv with the columns file and label (docs/data.md shows how)"
+
+
+def data_folders(parent: Path, listing: Listing) -> list[Path]:
+    """Return the folders at the top of a data set that may be splits or classes."""
+    by_name = listing.sizes(parent)
+    sizes = {path: by_name[path.name] for path in subfolders(parent)}
+    results = [path for path in sizes if strays.RESULT_FOLDER.fullmatch(path.name)]
+    doubtful = [path for path in sizes if path.name.lower() in strays.MAYBE_STRAY_FOLDERS]
+    others = {path: size for path, size in sizes.items() if size and path not in results + doubtful}
+    if not others:
+        return list(sizes)
+    is_second_class = len(others) == 1 and set(listing.sizes(*others)) == {""}  # as notes/ is beside coins/
+    small = [p for p in doubtful if 2 * sizes[p] < min(others.values()) and not (is_second_class and sizes[p])]
+    return [path for path in sizes if path not in results + small and (sizes[path] or _lacks_its_images(path))]
+
+
+def _lacks_its_images(folder: Path) -> bool:
+    """Return whether a folder without readable images was probably meant to have some, so that it must be refused."""
+    names = (name.lower() for _, name in walk(folder, raise_unreadable))
+    if folder.name.lower() in ("train", *splits.FIRST_CHOICE):
+        return True
+    return os.access(folder, os.R_OK) and (not os.listdir(folder) or any(n.endswith(UNREAD_IMAGES) for n in names))
+
+
+def complete_classes(parent: Path, listing: Listing, without: Sequence[Path], known: Sequence[str]) -> dict[str, int]:
+    """Return the number of images in each class folder, or nothing if the folders alone do not label the images.
+
+    without: folders that are no classes. known: the classes of a run, if these images are to be scored.
+    """
+    found = listing.sizes(parent)
+    loose = found.pop("", 0)
+    sizes = {unicodedata.normalize("NFC", name): size for name, size in found.items() if parent / name not in without}
+    if known:
+        return sizes if sizes.keys() & known and loose < sum(sizes.values()) else {}
+    stored = sum(size for name, size in sizes.items() if IMAGES.fullmatch(name) or NUMBERED.fullmatch(name))
+    return sizes if len(sizes) > 1 and 2 * (loose + stored) < sum(sizes.values()) and not _has_masks([*sizes]) else {}
+
+
+def _has_masks(names: Sequence[str]) -> bool:
+    return any(map(IMAGES.fullmatch, names)) and any(map(ANNOTATIONS.fullmatch, names))
+
+
+def check_classes(parent: Path, names: Sequence[str]) -> Iterator[str]:
+    """Yield a warning if some folders do not sound like classes. Raises DataError for images beside their masks."""
+    advice = f"{MANIFEST}, or confirm the folders with --set 'data_options.manifests=[]'"
+    if _has_masks(names):
+        raise DataError(f"the folders in {parent} ({abridged(names)}) do not look like classes: {advice}")
+    kinds = IMAGES, ANNOTATIONS, NUMBERED, strays.RESULT_FOLDER
+    doubtful = [n for n in names if n.lower() in strays.MAYBE_STRAY_FOLDERS or any(k.fullmatch(n) for k in kinds)]
+    if doubtful:
+        yield f"warning: {abridged(doubtful)} in {parent} are taken for classes: if they are not, {advice}"

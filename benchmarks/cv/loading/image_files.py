@@ -1,0 +1,171 @@
+"""The labelled image files of one split, whatever their layout."""
+
+from __future__ import annotations
+
+import os
+import zlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from PIL import Image
+
+from benchmarks.common.loading.data_record import UNKNOWN, digest
+from benchmarks.common.wording import abridged
+from benchmarks.cv.loading import pixels
+from benchmarks.cv.loading.pixels import Ranges
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.terminal.progress import bar
+
+SUFFIXES = (  # first those of torchvision, then others that Pillow decodes
+    ".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp",
+    ".jpe", ".jfif", ".gif", ".avif", ".jp2", ".pbm", ".pnm", ".pfm", ".tga",
+)  # fmt: skip
+INSPECTED = 16  # images of each part that are decoded before training starts
+PROBES = 64  # images of each part by which a copy of the data is recognized
+ARRAYS = ("files", "labels", "digests")
+BLOCK, BLOCKS = 2**14, 16  # the bytes in a block, and the most blocks of a file that its digest covers
+COMPRESSED = (b"\xff\xd8", b"\x89PNG")  # how JPEG and PNG begin. Any change to the pixels shows in their size or end
+
+
+@dataclass(frozen=True)
+class ImageFiles:
+    """N image files and their classes.
+
+    classes: their names; files: paths, absolute or relative to `root`, [N]; labels: int64 [N], indices into `classes`;
+    source: where the labels come from, and remarks: what was left out, both for the user; ranges: the black and white
+    levels of deep images (see `pixels`); digests: uint64 [N], of the files' contents; groups: uint64 [N], the same for
+    images that belong together, or 0 (both are empty if unknown); split: its name; tables: the manifests of the whole
+    data set.
+
+    The paths are bytes in one array. A list of ImageNet's million names would take ten times the memory in every
+    learner, and ten times as long to send to every worker.
+    """
+
+    root: Path
+    classes: tuple[str, ...]
+    files: np.ndarray
+    labels: np.ndarray
+    source: str
+    remarks: tuple[str, ...] = ()
+    ranges: Ranges = pixels.USUAL
+    digests: np.ndarray = field(default_factory=lambda: np.empty(0, np.uint64))
+    groups: np.ndarray = field(default_factory=lambda: np.empty(0, np.uint64))
+    split: str = "train"
+    tables: tuple[str, ...] = ()
+
+    def path(self, sample: int) -> Path:
+        return self.root / os.fsdecode(self.files[sample])
+
+    def read(self, sample: int) -> Image.Image:
+        """Return the image in RGB. Raises DataError, with its path, if it cannot be decoded completely."""
+        return pixels.read_image(self.path(sample), self.ranges)
+
+    def checksums(self) -> list[int | None]:
+        """Return for each class the CRC of its first file, or None if that is missing."""
+        first = dict(zip(*np.unique(self.labels, return_index=True), strict=True))
+        paths = (self.path(first[label]) if label in first else None for label in range(len(self.classes)))
+        return [zlib.crc32(path.read_bytes()) if path and path.is_file() else None for path in paths]
+
+    def state(self) -> list[tuple[str, int, int]]:
+        """Return path, size and modification time (ns) of every file, a fingerprint of the images.
+
+        A missing file, such as a broken link, has size and time -1.
+        """
+        root = str(self.root)  # Path objects take four times as long
+        return [_state(os.path.join(root, os.fsdecode(name))) for name in self.files]
+
+    def select(self, samples: np.ndarray) -> ImageFiles:
+        arrays = {key: getattr(self, key) for key in (*ARRAYS, "groups")}
+        return replace(self, **{key: array[samples] for key, array in arrays.items() if len(array)})
+
+    def stems(self) -> np.ndarray:
+        """Return the names of the files without folder and suffix, which differ between layouts."""
+        return np.fromiter((path.rpartition(b"/")[2].rsplit(b".", 1)[0] for path in self.files), self.files.dtype)
+
+    def relative_to(self, root: Path) -> ImageFiles:
+        """Return the same images with another root, which holds the present one."""
+        if root == self.root:
+            return self
+        return replace(self, root=root, files=np.char.add(os.fsencode(f"{self.root.relative_to(root)}/"), self.files))
+
+    def with_digests(self, at_most: int | None = None) -> ImageFiles:
+        """Read all files, or this many, and return the images with their digests."""
+        digests, root = np.full(len(self.files), UNKNOWN, np.uint64), os.fsencode(self.root)
+        samples = spread(len(digests), at_most or len(digests))
+        with bar(f"looking for copies in {self.root}", len(samples), "image", leave=False) as progress:
+            for sample in samples:
+                digests[sample] = file_digest(os.path.join(root, self.files[sample]))
+                progress.update()
+        return replace(self, digests=digests)
+
+    def numbered_by(self, classes: Sequence[str]) -> ImageFiles:
+        """Return the images with labels that index `classes`, sorted by label. Raises DataError for another class."""
+        numbers = {name: number for number, name in enumerate(classes)}
+        if unknown := [self.classes[label] for label in np.unique(self.labels) if self.classes[label] not in numbers]:
+            known = abridged(classes)
+            raise DataError(f"{self.source} has images of {abridged(unknown)}, but the training set only of {known}")
+        labels = np.array([numbers.get(name, -1) for name in self.classes], np.int64)[self.labels]
+        return replace(self, classes=tuple(classes), labels=labels).select(np.argsort(labels, kind="stable"))
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Send workers the path of an array that is mapped from the cache, so that they share it too."""
+        return vars(self) | {key: path for key in ARRAYS if (path := getattr(getattr(self, key), "filename", None))}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        mapped = {key: np.load(state[key], mmap_mode="r") for key in ARRAYS if isinstance(state[key], Path)}
+        vars(self).update(state | mapped)
+
+
+def spread(size: int, count: int) -> np.ndarray:
+    """Return at most `count` indices, evenly spread from 0 to `size` - 1."""
+    return np.arange(size) if size <= count else np.linspace(0, size - 1, count).astype(int)
+
+
+def file_digest(path: Path | bytes) -> int:
+    """Return a digest of a file's size and of some blocks, as reading all photos would take as long as an epoch."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            size, first = os.fstat(file.fileno()).st_size, file.read(BLOCK)
+            more = min(size // BLOCK, 1 if first.startswith(COMPRESSED) else BLOCKS - 1)
+            others = [os.pread(file.fileno(), BLOCK, (size - BLOCK) * (k + 1) // more) for k in range(more)]
+    except OSError:  # `read` reports the reason
+        return UNKNOWN
+    return digest(b"".join([b"%d " % size, first, *others]))
+
+
+def with_ranges(parts: Sequence[ImageFiles]) -> list[ImageFiles]:
+    """Return the parts with the ranges of their deep images. Raises DataError if most files cannot be decoded."""
+    ranges = pixels.ranges_of(image for part in parts for image in _deep_images(part))
+    return [replace(part, ranges=ranges) for part in parts]
+
+
+def _deep_images(images: ImageFiles) -> Iterator[np.ndarray]:
+    """Decode a few images, evenly spread over the part, and yield the pixels of the deep ones.
+
+    Raises DataError if most of them cannot be decoded. Training skips single damaged files, but so many mean a failed
+    download, or Git LFS pointers in place of images.
+    """
+    chosen = spread(len(images.files), INSPECTED)
+    problems = []
+    for sample in chosen:
+        try:
+            deep = pixels.deep_pixels(images.path(sample))
+        except DataError as problem:
+            problems.append(problem)
+            continue
+        if deep is not None:
+            yield deep
+    if 2 * len(problems) > len(chosen):
+        tried = f"{len(problems)} of {len(chosen)} images that were tried"
+        raise DataError(f"{tried} are damaged or in a format that Pillow does not read: {problems[0]}")
+
+
+def _state(path: str) -> tuple[str, int, int]:
+    try:
+        stat = os.stat(path)
+    except OSError:  # `read` reports the reason
+        return path, -1, -1
+    return path, stat.st_size, stat.st_mtime_ns

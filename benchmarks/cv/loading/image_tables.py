@@ -1,0 +1,161 @@
+"""Images whose labels are in manifests."""
+
+import json
+import os
+import uuid
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from benchmarks.common.cache import cache_folder, key_of, load_or_create
+from benchmarks.common.loading import labels, splits, tables
+from benchmarks.common.loading.columns import FILE_NAMES, SPLIT_NAMES
+from benchmarks.common.loading.data_record import UNKNOWN, digest
+from benchmarks.common.loading.manifests import Rows
+from benchmarks.common.wording import abridged
+from benchmarks.cv.loading.image_files import ARRAYS, ImageFiles
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.files import atomic_file
+
+COLUMNS = {
+    "file": (
+        "image img images",
+        f"{FILE_NAMES} image_path img_path image_file image_file_name image_file_path",
+        "image_id image_name img_id img_name photo picture",
+        "id id_code",
+        "name",
+    ),
+    "label": (
+        "label labels class category target",
+        "class_name label_name category_name breed species diagnosis fine_label coarse_label",
+        "class_id label_id category_id",
+    ),
+    "split": SPLIT_NAMES,
+}
+DESCRIBED = ("classes", "source", "remarks", "split", "tables")  # the fields of `ImageFiles` that are cached as JSON
+FORMAT = 2  # of the cached lists: increase it when the same tables give other samples
+
+
+def read(root: Path, parts: Sequence[Rows], missing: Collection[str], for_training: bool) -> ImageFiles | None:
+    """Return the images of these rows in the order of class folders, or None if no row has a label.
+
+    missing: the labels that mean "no label". Raises DataError if most files are missing, if a file has two labels,
+    or, for training, if the labels are not classes.
+    """
+    source = abridged(list(dict.fromkeys(rows.table.path for rows in parts)), 2)
+    declared: dict[str, None] = {}  # the classes in the schemas, in their order
+    label_of: dict[str, str] = {}
+    skipped: dict[str, list[str]] = defaultdict(list)
+    for rows in parts:
+        schema = [] if rows.table.one_hot else tables.class_names(rows.table.path, rows.table.columns["label"])
+        declared |= dict.fromkeys(schema)
+        place = str(rows.table.path)
+        names = {cell: labels.class_name(cell, schema, place, missing) for cell in set(rows.cells["label"])}
+        for row, (file, cell) in enumerate(zip(rows.files, rows.cells["label"], strict=True)):
+            if not names[cell]:
+                skipped["without a label"].append(file)
+            elif row in rows.missing:
+                skipped["without a file"].append(file)
+            elif file not in label_of:
+                label_of[file] = names[cell]
+            elif label_of[file] == names[cell]:
+                skipped["that repeat another"].append(file)
+            else:
+                raise DataError(f"{source}: {file} has two labels, {label_of[file]} and {names[cell]}, but needs one")
+    if len(lost := skipped.get("without a file", [])) > len(label_of):
+        raise DataError(
+            f"{source}: {len(lost):,} of its files are not in {root} ({abridged(lost, 2)}). If the column "
+            f"{parts[0].table.columns['file']} does not name them, use --set data_options.file_column=NAME"
+        )
+    if not label_of:
+        return None
+    remarks = [f"left out {len(files):,} rows {why} ({abridged(files, 2)})" for why, files in skipped.items()]
+    counts = Counter(label_of.values())
+    classes = tuple(declared | dict.fromkeys(sorted(counts)))
+    if for_training and not declared:
+        classes = labels.classes(counts, source)
+        remarks += [*labels.class_warnings(counts), *_disagreement(label_of)]
+    numbers = np.repeat(np.arange(len(classes)), [counts[name] for name in classes])
+    remarks = [f"{source}: {line}" for line in remarks]
+    files = _in_order(label_of, classes)
+    return ImageFiles(root, classes, files, numbers, source, tuple(remarks), groups=_groups(parts, files))
+
+
+def _groups(parts: Sequence[Rows], files: np.ndarray) -> np.ndarray:
+    """Return a number for the group of each file, or 0 if its cell is empty. Without that column, return none."""
+    if not all("group" in rows.cells for rows in parts):
+        return np.empty(0, np.uint64)
+    cells = {file: cell for rows in parts for file, cell in zip(rows.files, rows.cells["group"], strict=True)}
+    names = {cell: labels.name_of(cell, "the group column", labels.MISSING) for cell in set(cells.values())}
+    numbers = {cell: digest(os.fsencode(name)) if name else 0 for cell, name in names.items()}
+    return np.fromiter((numbers[cells[os.fsdecode(file)]] for file in files), np.uint64)
+
+
+def _disagreement(label_of: dict[str, str]) -> Iterator[str]:
+    """Yield a line if the images are in several folders, which are not named after their labels."""
+    placed = Counter((file.rpartition("/")[0], label) for file, label in label_of.items() if not file.startswith("/"))
+    others = [(folder, label) for folder, label in placed if label not in folder.split("/")]
+    if others and len({folder for folder, _ in placed}) > 1:
+        count, (folder, label) = sum(placed[pair] for pair in others), others[0]
+        yield f"its labels are used, not the folders' names, which differ for {count:,} images ({label} in {folder}/)"
+
+
+def _in_order(label_of: dict[str, str], classes: Sequence[str]) -> np.ndarray:
+    """Sort the files as they would be in class folders, so that every layout gives the same run."""
+    by_class: dict[str, list[str]] = {name: [] for name in classes}
+    for file, label in label_of.items():
+        by_class[label].append(file)
+
+    def name_in_class(file: str) -> str:
+        label = label_of[file]
+        below = "" if file.startswith("/") or label in splits.SPLITS else f"/{file}".partition(f"/{label}/")[2]
+        return below or file.rpartition("/")[2]
+
+    ordered = (sorted(files, key=name_in_class) for files in by_class.values())
+    return np.concatenate([np.array(list(map(os.fsencode, files)), bytes) for files in ordered])
+
+
+def cached(state: object, make: Callable[[], list[ImageFiles]]) -> list[ImageFiles]:
+    """Return what `make` does, mapped from the cache, so that one rank of a host reads the tables for all.
+
+    It is called again when `state` changes, or a folder of the images does, or a file with a digest.
+    """
+    folder = cache_folder("manifests") / key_of((FORMAT, state))
+
+    def save() -> None:
+        descriptions = []
+        for number, part in enumerate(make()):
+            for key in ARRAYS:
+                with atomic_file(folder / f"{number}-{key}.npy", uuid.uuid4().hex) as file:
+                    np.save(file, getattr(part, key))
+            places = map(os.fsdecode, {name.rpartition(b"/")[0] for name in part.files})
+            times = {place: (part.root / place).stat().st_mtime_ns for place in places}
+            fields = {key: getattr(part, key) for key in DESCRIBED}
+            descriptions.append((str(part.root), fields, times, _state_of_digests(part)))
+        with atomic_file(folder / "parts.json", uuid.uuid4().hex) as file:
+            file.write(json.dumps(descriptions).encode())
+
+    return load_or_create(folder, lambda: _load(folder), save, "the list of images to the cache")
+
+
+def _state_of_digests(part: ImageFiles) -> str:
+    return key_of(part.select(np.flatnonzero(part.digests != UNKNOWN)).state())
+
+
+def _load(folder: Path) -> list[ImageFiles] | None:
+    """Return the cached parts, or None if they are missing, damaged or out of date."""
+    parts: list[ImageFiles] = []
+    try:
+        for root, fields, times, state in json.loads((folder / "parts.json").read_text()):
+            if any(Path(root, place).stat().st_mtime_ns != time for place, time in times.items()):
+                return None
+            fields = {key: tuple(value) if isinstance(value, list) else value for key, value in fields.items()}
+            fields |= {key: np.load(folder / f"{len(parts)}-{key}.npy", mmap_mode="r") for key in ARRAYS}
+            parts.append(ImageFiles(Path(root), **fields))
+            if _state_of_digests(parts[-1]) != state:
+                return None
+    except (OSError, ValueError, EOFError):
+        return None
+    return parts

@@ -1,0 +1,146 @@
+"""Data sets that do not fit in memory: images are decoded when they are needed, optionally by worker processes.
+
+A damaged file does not end a run. It is named in the log, and another image takes its place.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, Dataset
+
+from benchmarks.common.workers import worker_context
+from benchmarks.cv.loading.image_files import ImageFiles
+from benchmarks.cv.loading.images import BatchRequest, Images
+from benchmarks.cv.loading.views import Views
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.processes import sparing_children
+
+log = logging.getLogger(__name__)
+
+Batch = tuple[Tensor, Tensor]
+ATTEMPTS = 100  # to find a substitute for a damaged image
+
+
+class DecodedBatch(NamedTuple):
+    """A batch. warnings: lines for the user, such as one for each image that could not be decoded."""
+
+    pixels: Tensor
+    labels: Tensor
+    warnings: tuple[str, ...] = ()
+
+
+class Decoder(Dataset):
+    """Decodes batches: `decoder[request]`, in the learner or in a worker process."""
+
+    def __init__(self, files: ImageFiles, views: Views) -> None:
+        self.files, self.views = files, views
+
+    def __getitem__(self, request: BatchRequest) -> DecodedBatch | DataError:
+        """Return the batch, or the error. Raising it in a worker would bury its message in two tracebacks."""
+        if request.seed is None:
+            return self._decode(request, self.views.for_evaluation)
+        with torch.random.fork_rng(devices=[]):  # torchvision draws from the global generator, which the learner uses
+            torch.default_generator.manual_seed(request.seed)  # torch.manual_seed would also reset those of the GPUs
+            return self._decode(request, self.views.for_training)
+
+    def _decode(self, request: BatchRequest, view: Callable[[Path], Tensor]) -> DecodedBatch | DataError:
+        pixels = torch.empty(len(request.samples), 3, self.views.size, self.views.size, dtype=torch.uint8)
+        samples: list[int] = []
+        damaged = []
+        for sample in request.samples:
+            try:
+                image = view(self.files.path(sample))
+            except DataError as problem:
+                damaged.append(f"{problem}: it is left out")
+                substitute = self._substitute(sample, view)
+                if substitute is None:
+                    return DataError(f"{problem}, nor can {ATTEMPTS} others")
+                if not request.full:
+                    continue
+                sample, image = substitute
+            pixels[len(samples)] = image
+            samples.append(sample)
+        labels = torch.from_numpy(self.files.labels[np.array(samples, np.int64)])
+        return DecodedBatch(pixels[: len(samples)], labels, (*damaged, *self.views.warnings))
+
+    def _substitute(self, damaged: int, view: Callable[[Path], Tensor]) -> tuple[int, Tensor] | None:
+        """Return the number of a random substitute for a damaged image, the same every time, and the substitute.
+
+        None if all attempts fail: then the disk is at fault, not a single file.
+        """
+        for candidate in np.random.default_rng(damaged).integers(len(self.files.labels), size=ATTEMPTS):
+            with suppress(DataError):  # it is reported when it is requested itself
+                return candidate, view(self.files.path(candidate))
+        return None
+
+
+class OnDiskImages(Images):
+    """The `views` of image files, decoded ahead of time by `workers` processes.
+
+    With 0 workers the learner decodes them itself, when they are needed. ahead: batches that each worker prefetches.
+    pin: put batches into pinned memory, from which copies to a GPU overlap computation.
+    """
+
+    def __init__(self, files: ImageFiles, views: Views, workers: int, ahead: int = 2, pin: bool = False) -> None:
+        self.labels, self.augmentation = files.labels, views
+        self.decoder, self.workers, self.ahead, self.pin = Decoder(files, views), workers, ahead, pin
+        # Loaders are kept, so that their workers live on from one evaluation to the next
+        self._idle: list[tuple[DataLoader, _BatchRequests]] = []
+        self._logged: set[str] = set()
+
+    def batches(self, requests: Iterable[BatchRequest]) -> Iterator[Batch]:
+        """Yield batches, as `Images.batches` does. Raises DataError if images cannot be decoded any more, and
+        RuntimeError if a worker has died."""
+        if not self.workers:
+            yield from map(self._checked, map(self.decoder.__getitem__, requests))
+            return
+        loader, sampler = self._idle.pop() if self._idle else self._make_loader()
+        sampler.requests = requests
+        try:
+            with sparing_children():
+                batches = iter(loader)
+            yield from map(self._checked, batches)
+        except (OSError, EOFError) as error:  # a worker died while sending; other deaths raise RuntimeError
+            raise RuntimeError(f"a DataLoader worker exited unexpectedly while it sent a batch ({error})") from error
+        self._idle.append((loader, sampler))
+
+    def _checked(self, prepared: DecodedBatch | DataError) -> Batch:
+        if isinstance(prepared, DataError):
+            raise DataError(*prepared.args)  # a new one: `prepared` would refer to itself through its traceback
+        for line in prepared.warnings:
+            if line not in self._logged:
+                log.warning(line)
+                self._logged.add(line)
+        return prepared.pixels, prepared.labels
+
+    def _make_loader(self) -> tuple[DataLoader, _BatchRequests]:
+        sampler = _BatchRequests()
+        loader: DataLoader = DataLoader(
+            self.decoder,
+            batch_size=None,  # a request is a whole batch
+            sampler=sampler,
+            num_workers=self.workers,
+            prefetch_factor=self.ahead,
+            multiprocessing_context=worker_context(),
+            persistent_workers=True,
+            pin_memory=self.pin,
+            generator=torch.Generator(),  # without one it would draw from the learner's generator at every start
+        )
+        return loader, sampler
+
+
+class _BatchRequests:
+    """A sampler that can be refilled: a DataLoader's sampler cannot be replaced."""
+
+    requests: Iterable[BatchRequest] = ()
+
+    def __iter__(self) -> Iterator[BatchRequest]:
+        return iter(self.requests)

@@ -1,0 +1,76 @@
+"""One run of a method, with simulated learners."""
+
+from dataclasses import dataclass
+
+import torch
+from torch import nn
+
+from benchmarks.measurements.stacked.learners import SimulatedLearners
+from benchmarks.measurements.step_quality.llama import Llama
+from benchmarks.nlp.language_task import LanguageTask
+from horovod_dpsgd import topology
+from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.mixing import Mixing
+
+COMPRESSION = 64
+BETA_1, WEIGHT_DECAY, CLIP_NORM, WARMUP = 0.9, 0.1, 1.0, 0.2
+
+
+@dataclass(frozen=True)
+class Run:
+    """The settings of a run.
+
+    method: "ddp", "dpsgd", "compressed", "slow-momentum", "diloco" or "at-mean". The last is "compressed" with all
+        gradients taken at the mean weights. No real job can do that: it shows what the drift between learners costs.
+    width: the size of the model's hidden states.
+    batch: the sequences of all learners together.
+    """
+
+    method: str
+    learners: int
+    width: int
+    batch: int
+    steps: int
+    seed: int
+    lr: float
+    beta_2: float
+    outer_lr: float | None = None
+    outer_momentum: float | None = None
+
+
+def make_settings(run: Run) -> Settings:
+    """Return a method's settings. DiLoCo's period gives it the traffic of `compression=64`, assuming 8-bit weights."""
+    if run.method == "ddp":
+        return Settings(clip_norm=CLIP_NORM)
+    if run.method == "diloco":
+        assert run.outer_lr and run.outer_momentum
+        period = round(2 * (run.learners - 1) / run.learners * COMPRESSION / 4)
+        mixing = Mixing(local_steps=period, outer_lr=run.outer_lr, outer_momentum=run.outer_momentum)
+        return Settings.of(topology.Complete(run.learners), mixing, clip_norm=CLIP_NORM)
+    return Settings.of(
+        topology.Matching(run.learners, run.seed),
+        Mixing(compression="none" if run.method == "dpsgd" else COMPRESSION),
+        clip_norm=CLIP_NORM,
+        rescale_updates=True,
+        slow_momentum=run.method == "slow-momentum",
+    )
+
+
+def train(run: Run, task: LanguageTask) -> float:
+    """Return the held-out loss of the learners' mean weights."""
+    llama, n, settings = Llama(task.classes, run.width), run.learners, make_settings(run)
+    weights = llama.initial(run.seed).repeat(n, 1)
+
+    def adamw(model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.AdamW(model.parameters(), betas=(BETA_1, run.beta_2), weight_decay=WEIGHT_DECAY, fused=True)
+
+    learners = SimulatedLearners(weights, llama.split, adamw, settings)
+    offset = -run.steps % settings.mixing.local_steps  # so that DiLoCo's last round is a whole one
+    order = torch.randperm(task.samples, generator=torch.Generator().manual_seed(run.seed))
+    for step, (tokens,) in enumerate(task.train_batches(order.split(run.batch)[: run.steps])):
+        at = weights.mean(0).repeat(n, 1) if run.method == "at-mean" else weights
+        gradients = llama.gradients(at, tokens.unflatten(0, (n, -1)))
+        done = (step + 1) / (run.steps + 1)
+        learners.step(step + offset, gradients, run.lr * min(done / WARMUP, (1 - done) / (1 - WARMUP)))
+    mean, batches = weights.mean(0, keepdim=True), [tokens for (tokens,) in task.shard_batches("heldout", 0, 1)]
+    return sum(len(tokens) * float(llama.loss(mean, tokens[None])) for tokens in batches) / sum(map(len, batches))

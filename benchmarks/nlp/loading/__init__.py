@@ -1,0 +1,1 @@
+"""Find, read and tokenize texts, conversations and labelled texts."""

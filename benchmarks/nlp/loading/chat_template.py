@@ -1,0 +1,147 @@
+"""Apply a chat template, and find out where it puts the answers and what it leaves out.
+
+Few templates declare either. So a conversation is rendered again with marks in its messages, which are then looked up.
+"""
+
+import json
+import re
+from collections.abc import Sequence
+from copy import deepcopy
+from datetime import datetime
+from itertools import accumulate
+from os.path import commonprefix
+from typing import Any
+
+from benchmarks.nlp.loading.messages import Message, exchange
+
+DATE = datetime(2024, 7, 26)  # for templates that print today's date, so that a run can be resumed on another day
+DATE_CODES = "".join(f"|replace('%{code}', '{DATE:%{code}}')" for code in [*"aAbBcdDeFHIjmMpSTxXyYzZ", "-d", "-m"])
+# transformers passes no functions to a template, so a macro replaces its clock.
+FIXED_CLOCK = "{% macro strftime_now(format) %}{{ format" + DATE_CODES + " }}{% endmacro %}\n"
+MARK, ANSWER_MARK = "Zq7markX", "Zq7answerX"  # letters and digits, which no template escapes or trims
+NOT_TEXT = ("role", "weight", "id", "tool_call_id", "tool_calls")
+
+
+class Conversation:
+    """A conversation as a tokenizer's chat template renders it, with `variables` such as the tools."""
+
+    def __init__(self, tokenizer: Any, messages: list[Message], variables: dict[str, Any]) -> None:
+        self.tokenizer, self.messages = tokenizer, messages
+        self.template = tokenizer.get_chat_template(tools=variables["tools"])
+        self.variables = variables | {"chat_template": FIXED_CLOCK + self.template}
+        functions = [call["function"] for message in messages for call in message.get("tool_calls", ())]
+        functions = [function for function in functions if isinstance(function["arguments"], dict)]
+        try:  # most templates expect the arguments as a mapping, but some print or concatenate them as JSON text
+            self.text = self._render(messages)
+            expects_json = any(each["arguments"] and str(each["arguments"]) in self.text for each in functions)
+        except TypeError:
+            expects_json = True
+        if expects_json:
+            for function in functions:
+                function["arguments"] = json.dumps(function["arguments"], ensure_ascii=False)
+            self.text = self._render(messages)
+
+    def _render(self, messages: list[Message], **variables: Any) -> str:
+        return self.tokenizer.apply_chat_template(messages, tokenize=False, **self.variables | variables)
+
+    def _after_mark(self, messages: list[Message], **variables: Any) -> str:
+        return self._render(messages, **variables).rpartition(MARK)[2]
+
+    def omitted(self) -> set[str]:
+        """Return the names of the conversation's parts that the text lacks."""
+        marked, names = deepcopy(self.messages), []
+
+        def mark(name: str) -> str:
+            names.append(name)
+            return f"{MARK}{len(names)}X"
+
+        for message in marked:
+            for call in message.get("tool_calls", ()):
+                call["function"]["name"] += mark("tool_calls")
+            for key, value in message.items():
+                if value and key not in NOT_TEXT and (message["role"], key) != ("tool", "name"):
+                    end = mark(f"the {key} of {message['role']} messages")
+                    message[key] = value + end if isinstance(value, str) else value
+            if "</think>" in message["content"]:
+                message["content"] = message["content"].replace("</think>", mark("the text in <think>") + "</think>")
+        text = self._render(marked)
+        omitted = {name for number, name in enumerate(names, 1) if f"{MARK}{number}X" not in text}
+        if (tools := self.variables["tools"]) and self._render(self.messages, tools=tools * 2) == self.text:
+            omitted.add("tools")
+        return omitted
+
+    def spans(self, indices: Sequence[int], special_tokens: tuple[str, ...]) -> list[tuple[int, int]]:
+        """Return the ranges of the text that the model generates for these answers, with the ends of their turns.
+
+        The time is linear in the conversation's length, because each answer is rendered after a short history. Only
+        a template for which that makes a difference, such as one that numbers the turns, gets the whole history.
+        """
+        if not indices:
+            return []
+        offsets, last = self._offsets(indices), indices[-1]
+        short, whole = self._short_history(last), self.messages[: last + 1]
+        is_local = len(short) == len(whole) or self._last_turn(short) == self._last_turn(whole)
+        spans = []
+        for index in indices:
+            history = self._short_history(index) if is_local and index in offsets else self.messages[: index + 1]
+            if index in offsets:
+                rest = self.text[offsets[index] :]
+            else:
+                rest = self._after_mark(_marked(self.messages, {index - 1: MARK}))
+            start, end = self._span_in(rest, history, special_tokens)
+            if end <= start or not self.text.endswith(rest):
+                advice = "--set task=text trains on all"
+                raise ValueError(f"message {index + 1} is not found in the template's text: {advice}")
+            offset = len(self.text) - len(rest)
+            spans.append((offset + start, offset + end))
+        return spans
+
+    def _offsets(self, indices: Sequence[int]) -> dict[int, int]:
+        """Return where the content before each of these messages ends in the text, if one rendering can show that."""
+        marked = self._render(_marked(self.messages, {index - 1: f"{MARK}{index}X" for index in indices}))
+        pieces = re.split(rf"{MARK}(\d+)X", marked)
+        texts, found = pieces[::2], map(int, pieces[1::2])
+        return dict(zip(found, accumulate(map(len, texts)), strict=False)) if "".join(texts) == self.text else {}
+
+    def _short_history(self, index: int) -> list[Message]:
+        """Return the system message, the last question, the last call of tools, and the answer at `index`."""
+        messages = self.messages
+        question = next((k for k in range(index - 1, 0, -1) if messages[k]["role"] == "user"), 0)
+        call = next((k for k in range(index - 1, question, -1) if messages[k]["role"] == "assistant"), question)
+        system = [0] if messages[0]["role"] in ("system", "developer") else []
+        return [messages[k] for k in sorted({*system, question, *range(call, index + 1)})]
+
+    def _last_turn(self, history: list[Message]) -> tuple[str, str]:
+        """Return the text that follows the last but one message: up to the start of the answer, and up to its end.
+
+        Only this text is compared with the whole conversation's, because many templates rewrite earlier turns.
+        """
+        *prompt, answer = _marked(history, {len(history) - 2: MARK})
+        if "add_generation_prompt" in self.template:
+            header = self._after_mark(prompt, add_generation_prompt=True)
+        else:
+            header = self._after_mark([*prompt, {"role": "assistant", "content": ANSWER_MARK}]).split(ANSWER_MARK)[0]
+        return header, self._after_mark([*prompt, answer])
+
+    def _span_in(self, rest: str, history: list[Message], special_tokens: tuple[str, ...]) -> tuple[int, int]:
+        """Return the range of the history's last answer in `rest`, the text after the message before that answer."""
+        header, turn = self._last_turn(history)
+        is_closed = turn.rstrip().endswith(special_tokens)
+        turn = turn.rstrip() if is_closed else turn  # generation stops at the closing token
+        start, end = len(commonprefix([header, rest])), len(turn)  # noqa: RUF071 (these are not paths)
+        if not rest.startswith(turn):  # the template renders a last answer differently, so look for that token
+            closing = self._after_mark(exchange("a", MARK) + exchange("b", "c")).lstrip()
+            stops = [token for token in special_tokens if closing.startswith(token) or turn.endswith(token)]
+            stops = stops if is_closed else list(special_tokens)
+            end = min((rest.index(stop, start) + len(stop) for stop in stops if stop in rest[start:]), default=0)
+        return start, end
+
+
+def _marked(messages: list[Message], marks: dict[int, str]) -> list[Message]:
+    """Add marks to the contents at these indices. They precede trailing white space, which a template may trim."""
+    marked = list(messages)
+    for index, mark in marks.items():
+        content = messages[index]["content"]
+        end = len(content.rstrip())
+        marked[index] = messages[index] | {"content": content[:end] + mark + content[end:]}
+    return marked

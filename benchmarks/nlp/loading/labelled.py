@@ -1,0 +1,254 @@
+"""Read texts with class labels: rows of a table, the files in train/CLASS/, or the lines of train/CLASS.txt."""
+
+import re
+import shlex
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import cache
+from itertools import compress, islice
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+
+from benchmarks.common.loading import labels, splits, tables
+from benchmarks.common.loading.data_record import DataRecord, digest
+from benchmarks.common.loading.tables import MissingColumn, are_shards, as_bytes
+from benchmarks.common.wording import abridged
+from benchmarks.nlp.loading import layouts
+from benchmarks.nlp.loading.split_files import SplitFiles
+from benchmarks.nlp.loading.texts import Text
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system import text_files
+
+EXPECTED = "expected is a labelled CSV, JSON Lines, parquet or fastText file, train/CLASS/*.txt or train/CLASS.txt"
+NOT_A_CLASS = re.compile(r"((?i:read.?me)|LICEN[CS]E|COPYING|CITATION|CHANGELOG)\b")  # but license.txt is a class
+Say = Callable[[str], None]
+Row = tuple[Path, str, str, object]  # the file or class folder, the place for messages, the text and the label
+
+
+class Sample(NamedTuple):
+    text: str
+    label: str
+
+
+Parts = tuple[list[Sample], list[Sample], tuple[str, ...]]  # for training, held out, and the names of the classes
+
+
+class Reader(NamedTuple):
+    """columns: those of the text and the label. say: gets remarks for the user. missing: labels that mean "no label".
+
+    uses_schemas: whether the class indices of Parquet files are replaced by the names in their schemas.
+    """
+
+    columns: Sequence[str]
+    say: Say
+    missing: Collection[str] = labels.MISSING
+    uses_schemas: bool = True
+
+    def parts(self, files: SplitFiles) -> tuple[list[Sample], list[Sample]]:
+        """Return the samples of the training split, and those of the held-out split if there is one."""
+        train, schema = self.part(files.train, files.folder, "train"), self.schema(files.train.paths[0])
+        # Numbers without names in the training split can only be matched by number
+        reader = self if schema or not are_numbers({label for _, label in train}) else self._replace(uses_schemas=False)
+        return train, reader.part(files.heldout, files.folder, files.split, schema) if files.heldout else []
+
+    def schema(self, path: Path) -> list[str]:
+        return tables.class_names(path, self.columns[1]) if self.uses_schemas else []
+
+    def part(self, part: Text, folder: Path, name: str, schema: Sequence[str] = ()) -> list[Sample]:
+        """Return the samples that have both a text and a label. schema: the classes of files that name none."""
+        columns, say, missing, schema_of = self.columns, self.say, self.missing, cache(self.schema)
+        samples, skipped, sizes, markers = [], [], Counter[Path](), Counter[str]()
+        for source, place, text, value in _rows(part, folder, name, columns):
+            if isinstance(value, Path):  # a file or folder is never named after a missing value
+                label = value.name
+            elif names := schema_of(source) or schema:
+                label = labels.class_name(value, names, place, missing)
+            else:
+                label = labels.name_of(value, place, missing)
+            sizes[source] += 1
+            if text.strip() and label:
+                samples.append(Sample(text.strip(), label))
+            elif text.strip() or label:
+                skipped.append(place)
+                if not label and isinstance(value, str) and value.strip() in missing:
+                    markers[value.strip()] += 1
+        if not samples:
+            raise DataError(f"{part.paths[0]} has no texts with labels; {EXPECTED}")
+        files = [f"{path} ({size:,} {'files' if path.is_dir() else 'rows'})" for path, size in sizes.items()]
+        for line in (f"{name or 'all'}: read {layouts.listed(files)}", *part.remarks):
+            say(line)
+        if skipped:
+            say(f"warning: skipped {len(skipped):,} samples without a text or a label; the first is {skipped[0]}")
+        if markers:
+            found = ", ".join(f"{marker} ({count:,})" for marker, count in markers.items())
+            say(f"these labels count as missing: {found}; --set 'data_options.missing_labels=[]' makes them classes")
+        return samples
+
+
+def are_numbers(classes: Iterable[str]) -> bool:
+    return all(map(labels.INTEGER.fullmatch, classes))
+
+
+def find(data: Path, split: str, reader: Reader, usual_names_only: bool = False) -> SplitFiles:
+    """Return the files in a folder or table. split: that to hold out. usual_names_only: see `layouts.NAMES`."""
+    folder, train = layouts.training_part(data, ["passages"], EXPECTED, NOT_A_CLASS, layouts.TABLES)
+    heldout = layouts.find(folder, split, NOT_A_CLASS)
+    if not heldout and not usual_names_only:
+        other = layouts.named(folder, splits.SPELLINGS[split], NOT_A_CLASS, like=train)
+        heldout = other if other and _has(other, reader.columns) == _has(train, reader.columns) else None
+    if split == "test" and not heldout:
+        raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
+    if unread := _unread(data, folder, train, heldout.paths if heldout else (), reader.columns):
+        reader.say(f"not read: {abridged(unread)}")
+    if not heldout and data.is_dir() and layouts.find(folder, "test"):
+        reader.say("the test part is not used; --set data_options.heldout=test evaluates on it")
+    return SplitFiles(data, folder, train, heldout, split)
+
+
+def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> Parts:
+    """Read the files, and split them if they have no held-out split. Raises DataError for unusable data."""
+    data, say = files.data, reader.say
+    train, heldout = reader.parts(files)
+    if not heldout:
+        say(f"there is no validation part: {splits.FRACTION:.0%} of each class are held out")
+        if group_column:
+            held = _held_out_groups(train, files.train, (reader.columns[0], group_column))
+        else:
+            held = _held_out(train)
+            _point_out_groups(files.train, reader)
+        train, heldout = [s for s in train if s.text not in held], [s for s in train if s.text in held]
+    counts = Counter(label for _, label in train)
+    declared = tuple(name for name in reader.schema(files.train.paths[0]) if name in counts)
+    classes = declared if len(declared) == len(counts) > 1 else labels.classes(counts, data)
+    if unknown := {label for _, label in heldout}.difference(classes):
+        raise DataError(
+            f"{data}: the {files.split} part has the labels {abridged(sorted(unknown))}, "
+            f"but the training part only {abridged(classes)}"
+        )
+    if not heldout:
+        kind = "groups" if group_column else "texts"
+        raise DataError(f"{data}: no class has two different {kind}, so none can be held out")
+    for warning in labels.class_warnings(counts):
+        say(warning)
+    return train, heldout, classes
+
+
+def digests(texts: Iterable[str]) -> np.ndarray:
+    return np.fromiter((digest(text.encode()) for text in texts), np.uint64)
+
+
+def as_recorded(record: DataRecord, found: Iterable[Sample]) -> Iterator[list[Sample]]:
+    """Yield the run's training and held-out samples, in their order and with their labels, as far as they are found."""
+    texts = {digest(text.encode()): text for text, _ in found}
+    for part in (record.train, record.heldout):
+        pairs = zip(part.digests.tolist(), part.labels.tolist(), strict=True)
+        yield [Sample(texts[key], record.classes[label]) for key, label in pairs if key in texts]
+
+
+def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], columns: Sequence[str]) -> list[Path]:
+    """Return the tables beside and above the training files that are not read.
+
+    Raises DataError if one of them could just as well be the training data: it lies in a folder above, or it has the
+    same name in another format, and other texts.
+    """
+    first, read = train.paths[0], {*train.paths, *heldout}
+    nearby = [path for place in first.parents if place.is_relative_to(data) for path in sorted(place.iterdir())]
+    unread = {text.paths[0]: text for text in layouts.each_file(nearby, layouts.TABLES) if text.paths[0] not in read}
+    home = folder / "data" if first.is_relative_to(folder / "data") else folder
+    for path, table in unread.items():
+        is_above = path.parent in home.parents and not layouts.HELD_OUT_NAME.search(path.name)
+        is_twin = layouts.END.sub("", str(path)) == layouts.END.sub("", str(first))
+        if (is_above or is_twin) and _has(table, columns):
+            one, other = ({row[2].strip() for row in _rows(text, folder, "train", columns)} for text in (train, table))
+            if one != other:
+                choice = f"pass {path} or {home if is_above else first} as --data-dir, or move one of them away"
+                raise DataError(f"both {path} and {first} could be the training data: {choice}")
+    return list(unread)
+
+
+def _has(table: Text, columns: Sequence[str]) -> bool:
+    try:
+        return any(table.rows(columns))
+    except DataError:  # it may be any file
+        return False
+
+
+def _rows(files: Text, folder: Path, part: str, columns: Sequence[str]) -> Iterator[Row]:
+    """Yield the samples of a part, in whichever form it has. The part "" is all of `folder`, which may be a file."""
+    names = splits.SPELLINGS.get(part, [part])
+    roots = [path for base in (folder, folder / "data") for path in base.glob("*") if path.name.lower() in names]
+    roots = [folder] if not part and folder.is_dir() else roots
+    below = {path: path.relative_to(root).parts for root in roots for path in files.paths if path.is_relative_to(root)}
+    if not below:
+        _check_shards(files.paths, part)
+    elif not files.reader:
+        yield from _class_files(below)
+        return
+    try:
+        for path, place, (text, label) in files.rows(columns):
+            yield path, place, as_bytes(text, place).decode(errors="replace"), label
+    except MissingColumn as error:
+        advice = "--set data_options.text_column=NAME --set data_options.label_column=NAME selects others"
+        raise DataError(f"{error}: {advice}") from error
+
+
+def _check_shards(paths: Sequence[Path], part: str) -> None:
+    """Raise DataError unless the files differ only in a number: train.jsonl and train_old.jsonl are not one set."""
+    names = [path.name for path in paths]
+    if not are_shards(names):
+        raise DataError(
+            f"{paths[0].parent} holds several files that could be the {part} part ({abridged(names)}): "
+            f"keep only one there, or move them into a folder {part} to read them all"
+        )
+
+
+def _class_files(below: dict[Path, tuple[str, ...]]) -> Iterator[Row]:
+    """Yield each file in PART/CLASS/, or if there are no such folders, each line of PART/CLASS.txt.
+
+    below: the components of each file's path below PART.
+    """
+    nested = any(len(names) > 1 for names in below.values())
+    for path, (first, *rest) in below.items():
+        if nested:  # IMDB keeps its unlabelled reviews in unsup
+            label = Path(first) if rest and first != "unsup" else None
+            yield path.parents[len(rest) - 1] if rest else path, str(path), text_files.read(path), label
+        else:
+            label = Path(layouts.END.sub("", first))
+            yield from ((path, str(path), line, label) for line in text_files.lines(path) if line.strip())
+
+
+def _held_out(samples: list[Sample]) -> set[str]:
+    """Return the texts to hold out: a share of each class, whatever the seed and the order."""
+    by_class: dict[str, set[str]] = defaultdict(set)
+    for text, label in samples:
+        by_class[label].add(text)
+    held: set[str] = set()
+    for texts in by_class.values():
+        encoded = [text.encode() for text in texts]
+        held.update(encoded[index].decode() for index in splits.held_out(encoded))
+    return held
+
+
+def _held_out_groups(samples: list[Sample], table: Text, columns: Sequence[str]) -> set[str]:
+    """Like `_held_out`, but keep each group on one side. columns: those of the text and the group."""
+    label_of = dict(samples)
+    rows = [
+        (tables.as_text(text), labels.name_of(group, place, labels.MISSING))
+        for _, place, (text, group) in table.rows(columns)
+        if tables.as_text(text) in label_of
+    ]
+    texts, groups = zip(*rows, strict=True)
+    keys = digests(texts), digests(groups) * np.array(list(map(bool, groups)))
+    classes = np.unique([label_of[text] for text in texts], return_inverse=True)[1]
+    return set(compress(texts, splits.held_out_by_class(keys[0].astype(bytes), classes, keys)))
+
+
+def _point_out_groups(table: Text, reader: Reader) -> None:
+    path = table.paths[0]
+    for column in splits.likely_groups(tables.column_names(path, reader.columns)) if tables.reader_of(path) else ():
+        cells = [str(row.get(column)) for row in islice(tables.records(path, reader.columns), 10 * tables.ROWS)]
+        if column not in reader.columns and 1 < len(set(cells)) < len(cells):
+            option = shlex.quote(f"data_options.group_column={column}")
+            reader.say(f"texts with the same {column} may be on both sides: --set {option} keeps them together")

@@ -1,0 +1,340 @@
+"""Find the files of a text's training, validation and test part in a folder, in the layouts that `corpora` names."""
+
+import filecmp
+import json
+import os
+import re
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import islice, product
+from pathlib import Path
+
+from benchmarks.common.loading import splits
+from benchmarks.common.loading.columns import holds_predictions
+from benchmarks.common.loading.labels import DOCUMENTATION
+from benchmarks.common.loading.litter import is_litter
+from benchmarks.common.loading.tables import READERS, Reader, csv_rows, missing_shards
+from benchmarks.common.wording import abridged
+from benchmarks.nlp.loading.texts import Text
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system import text_files
+
+# These names come first, also inside longer ones. The others of `splits.SPELLINGS` count only as a whole name
+NAMES = {"train": ("train",), "valid": ("valid", "validation", "val", "dev"), "test": ("test",)}
+HELD_OUT_NAME = re.compile(rf"(?<![a-z])({'|'.join(NAMES['valid'])}|test)(?![a-z])", re.IGNORECASE)
+SINGLE = ("wiki.{}.tokens", "wiki.{}.raw", "{}.txt", "{}.txt.gz")
+KINDS: dict[str, Reader | None] = {  # by suffix; suffixes are never mixed, as the files may hold the same text
+    **{end: reader for end, reader in READERS.items() if reader is not csv_rows},
+    ".txt": None,
+    ".txt.gz": None,
+    **READERS,
+}
+TABLES = list(READERS)
+ANY_NAME = (".parquet", ".jsonl", ".jsonl.gz")  # train*SUFFIX is data, unlike train_args.json or train_ids.txt
+END = re.compile(rf"({'|'.join(map(re.escape, KINDS))})$", re.IGNORECASE)
+NUMBERED = r"([-_.]?\d+(-of-\d+)?(-[\da-f]+)?)?"  # an optional shard number, as in c4-train.00000-of-01024
+COPY = re.compile(r"( \(\d+\)| - copy( \(\d+\))?| copy( \d+)?)(?=\.)", re.IGNORECASE)  # names of second downloads
+ADDRESS = re.compile(r"(\S+\s+)?((\w+://|www\.)\S+|\S*/\S+\.\w{2,5})(\s+\S+)?")  # a URL or a file path
+NUMBERS = re.compile(r"[-\d.,;\[\]]+")
+INSPECTED = 100  # lines read to detect files that hold only URLs, paths or numbers
+MAX_CHARACTERS = 2_000  # inspected per line
+LEVELS = 4  # of folders: the hub's cache, a data set in it, its snapshot, a configuration
+LISTED = 20  # names in the list of the files that a run has read
+
+
+def training_part(
+    data: Path,
+    names: Sequence[str],
+    expected: str,
+    about: re.Pattern[str] = DOCUMENTATION,
+    preferred: Collection[str] = KINDS,
+) -> tuple[Path, Text]:
+    """Return the folder of the data, and the files named train in it. Otherwise, return the only file with data.
+
+    names, about: as in `_home`. expected: for the DataError if there is neither. preferred: the suffixes of data files.
+    """
+    if not data.exists():
+        raise DataError(f"--data-dir {data} does not exist; {expected}")
+    if home := _home(data, names, about):
+        return home
+    held_out = {path for part in ("valid", "test") if (text := find(data, part)) for path in text.paths}
+    files = [path for path in _entries(data) or [data] if path.is_file() and path not in held_out]
+    texts = each_file(files, preferred) or [Text((path,)) for path in files]
+    texts = [text for text in texts if data.is_file() or text.reader or not DOCUMENTATION.match(text.paths[0].name)]
+    if len(texts) > 1:
+        texts = [text for text in texts if not _is_result(text.paths[0])]
+    if len(texts) != 1:
+        if train := named(data, splits.SPELLINGS["train"], about):
+            return data, train
+        choice = "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
+        raise DataError(f"--data-dir {data} holds no text to train on, but {contents(data)}: {expected}. {choice}")
+    return data, texts[0]
+
+
+def scored_part(
+    data: Path, names: Sequence[str], split: str | None, about: re.Pattern[str] = DOCUMENTATION
+) -> tuple[Path, str, Text]:
+    """Return the folder, the name and the files of a split. names, about: as in `_home`.
+
+    The default is the first of valid, test and train that exists, or else all files, whose name is "".
+    """
+    training = _home(data, names, about)  # folders below that of the training split may hold other data sets
+    folder = training[0] if training else data
+    for name in [split] if split else ("valid", "test", "train"):
+        part = splits.SPLITS.get(name, name)
+        usual = find(folder, part, about) if part in NAMES else None
+        # As typed, since a folder may have both val and dev
+        if split and (text := named(folder, [split], about)) and not (usual and _is_called(usual, folder, split)):
+            return folder, part, text
+        if text := usual or named(folder, splits.SPELLINGS.get(part, ()), about, like=training and training[1]):
+            return folder, part, text
+        if not training and part in NAMES and (home := _home(data, names, about, part)):
+            return home[0], part, home[1]
+    if split and splits.named_in(data.name) != splits.SPLITS.get(split):
+        advice = "give the file to score as --data-dir. Without either option, the run's held-out part is scored"
+        raise DataError(f"{data} has no {split} split: leave --split out, and {advice}")
+    if data.is_file():
+        return data, "", (each_file([data], KINDS) or [Text((data,))])[0]
+    kinds = [text for end, paths in _by_suffix(_below(data)).items() if (text := _checked(paths, KINDS[end], about))]
+    if len(kinds) != 1:
+        found = abridged([text.paths[0].name for text in kinds]) or contents(data)
+        raise DataError(f"{data} must hold text files or tables of one format, but has {found}: name a single file")
+    return data, "", kinds[0]
+
+
+def _is_called(text: Text, folder: Path, name: str) -> bool:
+    return name in re.findall("[a-z]+", os.path.relpath(text.paths[0], folder).lower())
+
+
+def _home(
+    data_dir: Path, names: Sequence[str], about: re.Pattern[str], split: str = "train"
+) -> tuple[Path, Text] | None:
+    """Return the folder that holds the files of a split, and these files. about: as in `find`.
+
+    Each level below `data_dir` is searched in turn, folders called one of `names` first.
+
+    Data sets of the hub lie some folders deep: HUB/datasets--OWNER--NAME/snapshots/COMMIT/CONFIGURATION in its cache,
+    and DIR/CONFIGURATION after a download to DIR. Raises DataError if several folders hold a text.
+    """
+    level = [data_dir]
+    for _ in range(LEVELS):
+        for inner in (folder / name for name in names for folder in level):
+            if inner.is_dir() and (part := find(inner, split, about)):
+                return inner, part
+        texts = [(folder, part) for folder in level if (part := find(folder, split, about))]
+        if len(texts) > 1:
+            inside = abridged([folder.relative_to(data_dir) for folder, _ in texts])
+            raise DataError(f"--data-dir {data_dir} holds several texts: give the folder of one of them ({inside})")
+        if texts:
+            return texts[0]
+        level = [inner for folder in level for inner in _folders(folder)]
+    return None
+
+
+def title(folder: Path, data_dir: Path) -> str:
+    """Return the name of a text in `folder`, below or at `data_dir`, without what the hub's cache adds to it."""
+    root = data_dir.resolve()
+    above = root.parent.parent.parent if root.parent.name == "snapshots" else root.parent
+    parts = [*root.relative_to(above).parts, *folder.relative_to(data_dir).parts]
+    if "snapshots" in parts:
+        del parts[parts.index("snapshots") : parts.index("snapshots") + 2]
+    return "/".join(part.removeprefix("datasets--").replace("--", "/") for part in parts)
+
+
+def contents(folder: Path) -> str:
+    """Return the names of what is in a folder, for a message."""
+    return abridged([entry.name for entry in _entries(folder)]) or "nothing"
+
+
+def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION) -> Text | None:
+    """Return a part of the text in this folder, or in a folder data in it. about: names of files to leave out.
+
+    Raises DataError if the files may be those of several texts, or of one text several times.
+    """
+    files = {base: [path for path in _entries(base) if path.is_file()] for base in (folder, folder / "data")}
+    places = list(product(files, NAMES[part]))
+    for base, name in places:
+        for pattern in SINGLE:
+            path = base / pattern.format(name)
+            if path.is_file() and not is_url_list(path):
+                return _single(path)
+        beside = _by_suffix(path for path in files[base] if path.name.startswith(name))
+        below = _by_suffix(_below(base / name))
+        for end, reader in KINDS.items():
+            prefixed = beside[end] if end in ANY_NAME else ()
+            if text := _checked(prefixed, reader, about) or _checked(below[end], reader, about):
+                return text
+    for base, name in places:
+        for end, paths in _by_suffix(files[base]).items():
+            if text := _checked(_containing(base, paths, name, end), KINDS[end], about):
+                return text
+    return None
+
+
+def named(
+    folder: Path, names: Sequence[str], about: re.Pattern[str] = DOCUMENTATION, like: Text | None = None
+) -> Text | None:
+    """Like `find`, for the file, shards or folder with the first of these names, in any case.
+
+    like: the training text. A file of another kind, such as eval.txt beside train.csv, is then not a split.
+    """
+    for base, name in product((folder, folder / "data"), names):
+        form = re.compile(rf"{re.escape(name)}(-\d+-of-[-\w]+)?", re.IGNORECASE)
+        places = [path for path in _entries(base) if form.fullmatch(END.sub("", path.name))]
+        files = [file for place in places for file in (_below(place) if place.is_dir() else [place])]
+        for end, paths in _by_suffix(files).items():
+            is_alike = not like or (like.paths[0].name.lower().endswith(end) and like.paths[0] not in paths)
+            if is_alike and (text := _checked(paths, KINDS[end], about)):
+                return text
+    return None
+
+
+def each_file(paths: Iterable[Path], ends: Collection[str]) -> list[Text]:
+    """Return a text for each file that has one of these suffixes."""
+    groups = _by_suffix(path for path in paths if path.is_file() and not is_litter(path.name))
+    return [Text((_resolve_link(path),), KINDS[end]) for end in ends for path in groups[end]]
+
+
+def _single(path: Path) -> Text:
+    """Return the part in one file. The usual scripts for enwik8 and text8 encode it, and keep the text in NAME.raw."""
+    text, raw = Text((_resolve_link(path),)), path.with_name(f"{path.name}.raw")
+    if raw.is_file() and (code := encoded_as(text)):
+        return Text((_resolve_link(raw),), remarks=(f"{path} holds {code}, not text: {raw.name} is used",))
+    return text
+
+
+def encoded_as(text: Text) -> str | None:
+    """Return "numbers" or "single letters" if the text begins with only those, and None for ordinary text."""
+    words = " ".join(_first_lines(text)).split()
+    if words and all(map(NUMBERS.fullmatch, words)):
+        return "numbers"
+    return "single letters" if len(words) > INSPECTED and all(len(word) == 1 for word in words) else None
+
+
+def _first_lines(text: Text) -> list[str]:
+    try:
+        return [line[:MAX_CHARACTERS] for part in islice(text.parts(), INSPECTED) if (line := part.text.strip())]
+    except DataError:  # it is reported when the text is read
+        return []
+
+
+def _by_suffix(files: Iterable[Path]) -> dict[str, list[Path]]:
+    """Group the files by their suffix in `KINDS`, keeping their order."""
+    by_suffix: dict[str, list[Path]] = {end: [] for end in KINDS}
+    for path in files:
+        if match := END.search(path.name):
+            by_suffix[match[0].lower()].append(path)
+    return by_suffix
+
+
+def _containing(folder: Path, files: Iterable[Path], name: str, end: str) -> list[Path]:
+    """Return the files with the part in the middle of their names: ptb.train.txt, c4-train.00000-of-01024.json.gz."""
+    form = re.compile(rf"(|.*[^a-z\d]){name}{NUMBERED}{re.escape(end)}", re.IGNORECASE)
+    texts: dict[str, list[Path]] = defaultdict(list)
+    for path in files:
+        if match := form.fullmatch(COPY.sub("", path.name)):
+            texts[match[1]].append(path)
+    if len(texts) > 1:
+        firsts = abridged([paths[0].name for paths in texts.values()])
+        raise DataError(f"{folder} holds several texts ({firsts}): move one of them to a folder of its own")
+    return next(iter(texts.values()), [])
+
+
+def _checked(paths: Iterable[Path], reader: Reader | None, about: re.Pattern[str]) -> Text | None:
+    """Return the part without the files that are not its text. Raises DataError for files of two uploads."""
+    left_out: dict[str, list[Path]] = defaultdict(list)
+    kept = []
+    for path in sorted(paths, key=lambda path: path.parts):  # comparing paths themselves takes ten times as long
+        if not reader and (about.match(path.name) or is_url_list(path)):
+            left_out["which are not part of the text"].append(path)
+        elif reader and _is_result(path):
+            left_out["which hold predictions"].append(path)
+        elif _is_copy(path):
+            left_out["copies of others"].append(path)
+        else:
+            kept.append(path)
+    if not kept:
+        return None
+    remarks = [
+        f"{some[0].parent}: left out {abridged([path.name for path in some])}, {why}" for why, some in left_out.items()
+    ]
+    return Text(tuple(map(_resolve_link, kept)), reader, (*remarks, *missing_shards(kept)))
+
+
+def _is_result(path: Path) -> bool:
+    """Return whether `predict` wrote this file. Under the plain name of a split, it is meant as data."""
+    return END.sub("", path.name).lower() not in splits.SPLITS and holds_predictions(path)
+
+
+def _is_copy(path: Path) -> bool:
+    """Return whether this is a second download or a copy of a file beside it, as "train (1).jsonl" is."""
+    if not COPY.search(path.name):
+        return False
+    original = path.with_name(COPY.sub("", path.name))
+    return original.is_file() and filecmp.cmp(original, path, shallow=False)
+
+
+def is_url_list(path: Path) -> bool:
+    """Return whether a file is a list of URLs or paths, such as the sources of the texts next to it."""
+    with path.open("rb") as file:
+        if b"/" not in file.read(MAX_CHARACTERS):  # a quick answer for a hundred thousand small files
+            return False
+    lines = _first_lines(Text((path,)))
+    return bool(lines) and all(map(ADDRESS.fullmatch, lines))
+
+
+def _resolve_link(path: Path) -> Path:
+    """Resolve a symlink of the hub's cache that has become a text file holding its target. Return other paths as is.
+
+    git, zip and file systems without symlinks make such copies.
+    """
+    if "snapshots" not in path.parts or path.is_symlink():
+        return path
+    with path.open("rb") as file:
+        begin = file.read(MAX_CHARACTERS)
+    target = path.parent / os.fsdecode(begin) if begin.startswith(b"../") and b"\0" not in begin else path
+    return target if target.is_file() else path
+
+
+# ---- folders ----
+
+
+def _entries(folder: Path) -> list[Path]:
+    return sorted(path for path in folder.iterdir() if not is_litter(path.name)) if folder.is_dir() else []
+
+
+def _folders(folder: Path) -> list[Path]:
+    """Return the folders in a folder that may hold a text. In the hub's cache that is the current snapshot."""
+    snapshots, newest = folder / "snapshots", folder / "refs" / "main"
+    if snapshots.is_dir():
+        current = snapshots / newest.read_text().strip() if newest.is_file() else snapshots
+        return [current] if current != snapshots and current.is_dir() else _folders(snapshots)
+    parts = {name for names in NAMES.values() for name in names}
+    return [path for path in _entries(folder) if path.name not in parts and path.is_dir()]
+
+
+def _below(folder: Path) -> Iterator[Path]:
+    """Yield the files at any depth, each folder once, though links may lead to it again."""
+    seen = set()
+    for place, inner, names in os.walk(folder, followlinks=True):
+        inner[:] = sorted(name for name in inner if not is_litter(name))
+        if (real := os.path.realpath(place)) in seen:
+            inner.clear()
+            continue
+        seen.add(real)
+        names = _saved(Path(place)) if "state.json" in names else names
+        yield from (Path(place, name) for name in names if not is_litter(name))
+
+
+def _saved(folder: Path) -> list[str]:
+    """Return the files that `save_to_disk` lists in state.json. `map` leaves cache files with the same rows there."""
+    path = folder / "state.json"
+    try:
+        return [file["filename"] for file in json.loads(text_files.read(path))["_data_files"]]
+    except (ValueError, KeyError, TypeError) as error:
+        raise DataError(f"{path} is damaged, the list of the Arrow files beside it") from error
+
+
+def listed(files: Sequence[object]) -> str:
+    """Return the files that a run has read, for a message."""
+    return abridged(files, LISTED)

@@ -1,0 +1,56 @@
+"""How the learners of an elastic job, each with its own command line, come to one recipe."""
+
+import logging
+from typing import Any
+
+from horovod_dpsgd.job.elastic.learners import Leader
+from horovod_dpsgd.job.elastic.membership import Membership
+from horovod_dpsgd.training.config import recipe_yaml
+from horovod_dpsgd.training.config.recipe import FREE, TEXT_KEYS, Recipe, shaping
+
+log = logging.getLogger(__name__)
+
+# These keys may change when a run is resumed. But they decide when learners meet, so a job must agree on them
+MEETING_KEYS = ("epochs", "max_steps", "eval_every", "checkpoint_every", "checkpoint_at_end")
+MAY_DIFFER = FREE | {"device", "amp", "compile", "init_from"}  # between hosts. For any other key, joining fails
+
+
+def share(leader: Leader, recipe: Recipe | None) -> str:
+    """Offer a recipe to later learners, or wait for another's. Returns "" if none has any. Collective."""
+    text = recipe.text() if recipe else ""
+    return leader.call(lambda membership: membership.share_config(text))
+
+
+def adopt(leader: Leader, recipe: Recipe) -> Recipe:
+    """Return the recipe with the `MEETING_KEYS` of the learners that came earlier, and share it. Collective."""
+    own = _keys(recipe.text())
+    offered = map(_keys, leader.call(_wait_for_offers))
+    free = MAY_DIFFER | {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # the others may have settled these
+    job = next((keys for keys in offered if shaping(keys, free) == shaping(own, free)), own)
+    changes = {key: job[key] for key in MEETING_KEYS if job[key] != own[key]}
+    if changes and leader.ranks.is_leader:
+        described = ", ".join(f"{key} {value} instead of {own[key]}" for key, value in changes.items())
+        log.warning("learner %d uses the job's %s. To change a job, stop it and resume it", leader.place, described)
+    recipe = recipe.model_copy(update=changes)
+    share(leader, recipe)
+    return recipe
+
+
+def _wait_for_offers(membership: Membership) -> list[str]:
+    """Return the recipes that others have shared. Of learners that start together, the oldest shares first."""
+    network = membership.network
+
+    def offers() -> list[str]:
+        return [peer.status.config for peer in network.peers.values() if peer.status.config]
+
+    def is_next() -> bool:
+        undecided = [peer.status for peer in network.peers.values() if peer.status.config is None]
+        return all(other.is_unlinked or other.born >= network.status.born for other in undecided)
+
+    with network.changed:
+        network.wait_for(lambda: offers() or is_next(), lambda: "an older learner has not read its recipe")
+        return offers()
+
+
+def _keys(text: str) -> dict[str, Any]:
+    return dict(recipe_yaml.parse(text, "the job's recipe", TEXT_KEYS)[0])

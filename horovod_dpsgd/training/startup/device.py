@@ -1,0 +1,126 @@
+"""Choose the device for training or inference: a GPU for each rank if a trial succeeds there, or else the CPU."""
+
+import gc
+import os
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Literal, cast
+
+import torch
+
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.job import hardware
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.startup import kernels, trial_step
+from horovod_dpsgd.training.task import Task
+
+Device = Literal["cpu", "cuda"]
+
+
+def select(wanted: str, learners: Learners, trial: Callable[[], str | None], may_share: bool = False) -> Device:
+    """Return "cuda" or "cpu" for a `--device`, and make this rank's GPU the current one. Collective.
+
+    trial: for "auto", returns why the GPUs cannot be used, as `failure_of` does.
+    may_share: whether "auto" lets several ranks use one GPU.
+    """
+    ranks = learners.fixed_group.patient()
+    if wanted != "auto":
+        hardware.use_device(learners, wanted)
+        return cast(Device, wanted)
+    if not any(ranks.gather(torch.cuda.is_available())):
+        return "cpu"
+    obstacle = (None if may_share else _lack_of_gpus(learners)) or trial()
+    if obstacle and ranks.rank == 0:
+        say(f"using the CPU, and the GPUs stay idle: {obstacle}")
+    return "cpu" if obstacle else "cuda"
+
+
+def failure_of(work: Callable[[], object], learners: Learners) -> str | None:
+    """Return why `work` fails on the GPU of any rank: it may be too small, too old or busy. Collective."""
+
+    def attempt() -> str | None:
+        try:
+            hardware.use_device(learners, "cuda")
+            torch.ones(1, device="cuda")  # fails if PyTorch has no kernels for this GPU
+            work()
+            torch.cuda.synchronize()
+        except UserError:  # the CPU would not help
+            raise
+        except Exception as error:  # a task's own code may raise anything. If the GPU is not the cause, it will again
+            reason = str(error).strip().partition("\n")[0]
+            return f"a trial on {learners.hosts[learners.rank]} has failed ({type(error).__name__}: {reason})"
+        return None
+
+    ranks = learners.fixed_group.patient()
+    failure = ranks.all_or_none(attempt, "trying the GPU")
+    gc.collect()
+    torch.cuda.empty_cache()
+    return next(filter(None, ranks.gather(failure)), None)
+
+
+def choose(recipe: Recipe, learners: Learners, make_task: Callable[[Recipe], Task]) -> tuple[Recipe, Task]:
+    """Return the recipe with its device and `accumulate`, and its task. Collective.
+
+    The device is `auto` if neither the command line, nor the recipe's file, nor a resumed run has set it. Each learner
+    of an elastic job chooses for itself.
+    """
+    wanted = recipe.device if "device" in recipe.model_fields_set else "auto"
+    on_gpu = recipe.model_copy(update={"device": "cuda"})
+    gpu_task = cache(partial(make_task, on_gpu))
+    if select(wanted, learners, lambda: _fit_to_gpus(on_gpu, gpu_task(), learners)) == "cpu":
+        return recipe, make_task(recipe)
+    if wanted == "cuda":
+        kernels.configure(recipe.fast_kernels)
+        failure = recipe.auto_accumulate and _fit_to_gpus(on_gpu, gpu_task(), learners)
+        if failure and learners.fixed_group.rank == 0:  # the run itself may need less than the trial reserves
+            say(f"warning: {failure}")
+    return on_gpu, gpu_task()
+
+
+def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
+    """Set the least `accumulate` with which a step fits every rank's GPU, or return why there is none. Collective."""
+    ranks, needed = learners.fixed_group.patient(), []
+    kernels.configure(recipe.fast_kernels)
+    if failure := failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners):
+        may_help = "OutOfMemoryError" in failure and not recipe.auto_accumulate
+        return failure + ". A larger value of accumulate may fit" * may_help
+    if (accumulate := max(ranks.gather(needed[0]))) > recipe.accumulate:
+        recipe.accumulate = accumulate
+        if ranks.rank == 0:
+            parts = f"{accumulate} micro-batches of {recipe.samples_at_once(learners.size)}"
+            say(f"a rank's batch does not fit its GPU, so each step has {parts} (accumulate={accumulate})")
+    return None
+
+
+def describe(device: str) -> str:
+    if device == "cuda":
+        return f"cuda ({torch.cuda.get_device_name()})"
+    return "cpu (the GPUs are not used)" if torch.cuda.is_available() else "cpu"
+
+
+def _lack_of_gpus(learners: Learners) -> str | None:
+    """Return which host has fewer GPUs than ranks, if any. Collective."""
+    ranks = learners.fixed_group.patient()
+    # A scheduler may show each rank only its own GPU, so count the different ones that the ranks would take
+    taken: dict[str, list[str | None]] = {}
+    others = range(ranks.local_size, learners.local_size)  # the other elastic learners of this host
+    local_ranks = range(learners.local_size) if others else [learners.local_rank]
+    for host, gpus in zip(ranks.hosts, ranks.gather([_gpu_of(rank) for rank in local_ranks]), strict=True):
+        taken.setdefault(host, []).extend(gpus)
+    for host, gpus in taken.items():
+        if (count := len(set(gpus) - {None})) < len(gpus):
+            advice = " (with --device cuda, ranks share a GPU)" if count else ""
+            return f"{host} has {count} GPU(s) for {len(gpus)} rank(s){advice}"
+    return None
+
+
+def _gpu_of(local_rank: int) -> str | None:
+    """Identify the GPU that `hardware.use_device` gives to a rank. The MIG instances of one GPU may share its UUID."""
+    if not torch.cuda.is_available():
+        return None
+    index = local_rank % torch.cuda.device_count()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    uuid = getattr(torch.cuda.get_device_properties(index), "uuid", "")  # new in PyTorch 2.5
+    return f"{visible.split(',')[index] if visible else index} {uuid}"

@@ -1,0 +1,84 @@
+"""The model that a run starts with: the task's, with the weights of an earlier run if `init_from` names one."""
+
+from functools import partial
+from itertools import dropwhile, takewhile
+from pathlib import Path
+
+from torch import Tensor, nn
+
+from horovod_dpsgd.errors import ModelError
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.seeds import seed_everything
+from horovod_dpsgd.terminal.installed import explaining_broken_imports
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.startup import batch_norm
+from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, saved_model
+from horovod_dpsgd.training.task import Task
+
+
+def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Module:
+    """Return the model, on its device. Collective.
+
+    Only the first rank reads `init_from`, since every algorithm begins by broadcasting that rank's weights.
+    """
+    ranks = learners.fixed_group
+    seed_everything(recipe.seed)
+    model = ranks.all_or_none(explaining_broken_imports()(task.make_model), "making the model")
+    if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
+        ranks.patient().by_first(partial(_load_earlier_run, model, task, recipe.init_from))
+    model.to(recipe.device)
+    if recipe.freeze_batch_norm is True:
+        batch_norm.freeze(model)
+    batch_norm.check(model, task, recipe, learners.size)
+    return model
+
+
+def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
+    """Load the mean weights of a run. The rows of its output layer follow the names of their classes."""
+    saved, own = saved_model.load([place]), model.state_dict()
+    if different := own.keys() ^ (saved.weights | saved.left_out).keys():
+        raise ModelError(f"init_from: {place} is of another model, since only one of them has {min(different)}")
+    base, classes = list(saved.left_out), []
+    if saved.run:
+        task.check_init_from(saved.run / model_folder.FOLDER)
+        base, classes = model_folder.base_weights(saved.run, model), model_folder.saved_classes(saved.run)
+    # An exported adapter names its base, so that must not be replaced by another
+    trained_with = saved.left_out | frozen_base.fingerprints(saved.weights, saved.weights.keys() & base)
+    frozen_base.check({name: trained_with[name] for name in base}, frozen_base.fingerprints(own, base))
+    shapes = {name: tuple(tensor.shape) for name, tensor in saved.weights.items() if isinstance(tensor, Tensor)}
+    resized = [name for name, shape in shapes.items() if own[name].shape != shape]
+    for name in resized:
+        if not task.class_names or own[name].shape != (task.classes, *shapes[name][1:]):
+            sizes = f"{shapes[name]} there and {tuple(own[name].shape)} here"
+            raise ModelError(f"init_from: {place} is of another model, since {name} is {sizes}")
+    weights = own | {name: value for name, value in saved.weights.items() if name not in resized}
+    rows = {row: classes.index(name) for row, name in enumerate(task.class_names) if name in classes}
+    has_other_classes = bool(classes) and classes != list(task.class_names)
+    if has_other_classes and rows:
+        for name in shapes.keys() & (resized or _output_weights(model, len(classes))):
+            weights[name] = weights[name].clone()
+            if vacated := [] if resized else list(rows.values()):  # a class that was renamed in place keeps its row
+                weights[name][vacated] = own[name][vacated].to(weights[name])
+            weights[name][list(rows)] = saved.weights[name][list(rows.values())].to(weights[name])
+    model.load_state_dict(weights)
+    say(f"initial weights from {place}: {saved.origin}")
+    if has_other_classes and rows:
+        say(f"that run had {len(rows)} of these {task.classes} classes: their outputs were matched by name")
+    elif resized:
+        say(f"that run had another number of classes, so these weights are new: {', '.join(resized)}")
+    elif has_other_classes:
+        say("that run had other classes, so its output layer has to be learned again")
+
+
+def _output_weights(model: nn.Module, classes: int) -> list[str]:
+    """Return the keys of the last layer with a row for each class, and of twins before it, such as DeiT's two heads.
+
+    A hidden layer may have as many rows by chance.
+    """
+    state = model.state_dict()
+    matrices = [(name, weight.shape) for name, weight in model.named_parameters() if weight.dim() > 1]
+    backwards = list(dropwhile(lambda matrix: matrix[1][0] != classes, reversed(matrices)))
+    twins = takewhile(lambda matrix: matrix[1] == backwards[0][1] and matrix[1][1] != classes, backwards[1:])
+    layers = {name.rpartition(".")[0] for name, _ in (*backwards[:1], *twins)}
+    return [key for key in state if key.rpartition(".")[0] in layers and state[key].shape[:1] == (classes,)]

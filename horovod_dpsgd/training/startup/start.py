@@ -1,0 +1,182 @@
+"""How a run starts, in every kind of job: read what is stored, settle the recipe, and then build the task."""
+
+import argparse
+import os
+import secrets
+import time
+import zlib
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from functools import partial
+from pathlib import Path
+
+from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.signals import Requests
+from horovod_dpsgd.terminal.installed import explaining_broken_imports
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.config import job_recipe
+from horovod_dpsgd.training.config.from_recipe import members
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.startup import batch_norm, device
+from horovod_dpsgd.training.startup.consistency import check_consistency
+from horovod_dpsgd.training.storage import best_model, checkpoint, run_folder
+from horovod_dpsgd.training.storage.run_log import CONFIG
+from horovod_dpsgd.training.task import Task
+
+TaskFactory = Callable[[Recipe, bool], Task]  # arguments: the recipe, and whether it may download missing data
+SHARED_FOLDER_TIMEOUT = 10.0
+
+
+def prepare(
+    args: argparse.Namespace, recipe: Recipe, make: TaskFactory, learners: Learners, requests: Requests
+) -> Trainer | None:
+    """Return the trainer. If the run of a fixed group has already ended, print that and return None. Collective.
+
+    An elastic learner prepares by itself, since the others may be training already. It loads its state when it joins.
+    """
+    ranks = learners.fixed_group.patient()
+    leader = learners.leader if isinstance(learners, ElasticLearners) else None
+    job = leader.options.job if leader else ""
+    if not leader:
+        check_consistency(learners, recipe)
+        members(recipe, learners.node_of)  # which raises before a folder is made
+
+    folder, marker = ranks.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume), job))
+    _check_shared(marker, ranks)
+    manifest = _newest_checkpoint(folder, ranks, args.resume_average) if args.resume else None
+    if ranks.by_first(lambda: os.path.exists(folder / CONFIG) and run_folder.has_checkpoint(folder)):
+        recipe.stored_run = folder
+
+    usual_batch = recipe.batch_size
+    recipe, task = device.choose(recipe, learners, partial(_build_task, make=make, learners=learners, folder=folder))
+    if recipe.batch_size != usual_batch and ranks.rank == learners.local_rank == 0:
+        change = f"{recipe.batch_size} instead of the recipe's {usual_batch}"
+        say(f"the global batch size is {change}, to suit {learners.size} ranks (--batch-size sets another)")
+    if not leader:
+        check_consistency(learners, recipe)  # now with the modules that the task has imported
+        if args.resume and _has_ended(folder, recipe, task, manifest, learners):
+            if manifest and manifest.data and task.continues(manifest.data):  # this restores missing files
+                ranks.by_first(partial(run_folder.write_task, folder, task))
+            return None
+    trainer = Trainer(recipe, task, learners, folder, manifest, requests)
+    if leader:
+        job_recipe.share(leader, recipe)  # now that it is settled
+    else:
+        ranks.by_first(partial(run_folder.write_task, folder, task, trainer.model))
+    return trainer
+
+
+def _newest_checkpoint(folder: Path, ranks: Learners, may_average: bool) -> checkpoint.Manifest | None:
+    manifest = checkpoint.newest(folder / "checkpoints", say, ranks)
+    if manifest and manifest.learners != ranks.size and not may_average:
+        raise RecipeError(
+            f"{manifest.folder} was saved by {manifest.learners} learners, but this job has {ranks.size}: "
+            "--resume-average starts them from the mean"
+        )
+    return manifest
+
+
+def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: Path) -> Task:
+    """Return the task, which continues the stored run if there is one, and fit the recipe's batch to it. Collective."""
+    ranks = learners.fixed_group.patient()
+    # Any elastic learner may have to download or cache the data, or be writing to the folder, so they take turns
+    takes_turns = isinstance(learners, ElasticLearners) and ranks.rank == 0
+    with run_folder.writing(folder, f"data-{ranks.group.host}") if takes_turns else nullcontext():
+        task = make_task(recipe, make, ranks)
+    if recipe.stored_run:
+        with run_folder.writing(folder) if takes_turns else nullcontext():
+            ranks.all_or_none(partial(run_folder.resume_task, folder, task), "resuming")
+    recipe.steps_per_epoch(task.samples)  # which raises if the data do not fill the batch that suits the learning rate
+    recipe.fit_batch(learners.size, task.samples)
+    batch_norm.settle(recipe, task, learners.size)
+    return task
+
+
+def _has_ended(folder: Path, recipe: Recipe, task: Task, newest: checkpoint.Manifest | None, ranks: Learners) -> bool:
+    """Return whether nothing is left to do for the run in `folder`, and if so print that. Collective."""
+    total = recipe.total_steps(task.samples)
+    steps = ranks.by_first(partial(_ended_after, folder, total, newest, recipe.checkpoint_at_end))
+    if steps is not None and ranks.rank == 0:
+        advice = "--max-steps or --epochs trains longer, unless it has diverged"
+        if recipe.has_fixed_length:
+            advice = "its schedule cannot be extended, but --init-from starts a new one"
+        print(f"{folder}: the run has already ended, after {steps} steps ({advice})")
+    return steps is not None
+
+
+def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, saves_at_end: bool) -> int | None:
+    """Return after how many steps the run in `folder` has ended, or None if something is left to do.
+
+    A run that diverged may have no checkpoint. A damaged result, or a last checkpoint that was lost, is made anew.
+    """
+    if not (result := run_folder.read_result(folder)):
+        return None
+    steps: int = result["steps"]
+    done = (newest.step if newest else 0) if saves_at_end else steps
+    return steps if done >= total or result["ended"] == "diverged" else None
+
+
+def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool, job: str = "") -> tuple[Path, Path]:
+    """Make the run folder if needed, and lock it. Return it, and a new file in it for `_check_shared`."""
+    fitted = recipe.model_copy()
+    fitted.fit_batch(size)
+    fitted.check_learners(size, resumed=resume and os.path.exists(f"{output}/{CONFIG}"))
+    if job:  # all elastic learners must choose the same name, at any time
+        suffix = f"{zlib.crc32((job + recipe.text()).encode()):x}"
+    else:
+        suffix = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
+    folder = output or Path("runs", f"{recipe.task}-{recipe.algo}-{suffix}")
+    marker = folder / f".seen-by-all-{secrets.token_hex(8)}"
+    try:
+        with run_folder.writing(folder) if job else nullcontext():
+            run_folder.claim(folder, resume, job)
+            if not os.path.exists(folder / CONFIG):
+                best_model.set_aside_foreign(folder)
+        marker.touch()
+    except OSError as error:
+        raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
+    return folder, marker
+
+
+def _check_shared(marker: Path, learners: Learners) -> None:
+    """Raise RecipeError, on all learners, unless all see this new file, and remove it. Collective."""
+    seen = learners.gather(_appears(marker))
+    if learners.rank == 0:
+        marker.unlink()
+    if not all(seen):
+        host = learners.hosts[seen.index(False)]
+        raise RecipeError(f"{host} does not see {marker.parent}: --output must be on a shared file system")
+
+
+def _appears(path: Path) -> bool:
+    """Return whether the path exists, or appears while a network file system's cache may be out of date."""
+    end = time.monotonic() + SHARED_FOLDER_TIMEOUT
+    while not path.exists():
+        if time.monotonic() > end:
+            return False
+        with suppress(OSError):
+            os.listdir(path.parent)  # refreshes the cache
+        time.sleep(0.1)
+    return True
+
+
+def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
+    """Make the task, with the same data on all learners.
+
+    One learner of each node may fetch data, then the others read.
+    """
+    make = explaining_broken_imports()(make)
+    prepare = partial(learners.patient().all_or_none, what="preparing the data")  # fetching may take long
+    fetched = prepare(lambda: make(recipe, True) if learners.local_rank == 0 else None)
+    task = prepare(lambda: make(recipe, False) if fetched is None else fetched)
+    assert isinstance(task, Task)
+    everyone = learners.gather((task.samples, task.data, zlib.crc32(ascii(task.class_names).encode())))
+    for rank, other in enumerate(everyone):
+        if other[:2] == everyone[0][:2] and other != everyone[0]:
+            raise DataError(f"learner {rank} on {learners.hosts[rank]} has other class names than learner 0")
+        if other != everyone[0]:
+            raise DataError(f"learner 0 has {everyone[0][1]}, learner {rank} on {learners.hosts[rank]} has {other[1]}")
+    return task

@@ -1,0 +1,75 @@
+"""A training step and an evaluation on one rank's GPU, without communication, to find out whether the run fits."""
+
+import gc
+from contextlib import suppress
+from itertools import islice
+from typing import cast
+
+import torch
+from torch import nn
+
+from horovod_dpsgd.algorithms import ALGORITHMS
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.startup import batch_norm
+from horovod_dpsgd.training.task import Batch, Task, split, to_device
+
+MARGIN = 0.1  # of the memory that a pass needs for a moment, for NCCL's buffers, fragmentation and longer samples
+
+
+def least_accumulate(recipe: Recipe, task: Task, ranks: int) -> int:
+    """Return the least `accumulate` that the recipe allows and that fits. If there is none, raise what PyTorch does."""
+    model = task.make_model().to("cuda")
+    if recipe.freeze_batch_norm:
+        batch_norm.freeze(model)
+    network = cast(nn.Module, torch.compile(model)) if recipe.compile else model
+    copies, samples = _copies_of_weights(recipe, ranks), recipe.batch_size // ranks
+    _reserved = [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
+    batch = to_device(task.largest_batch(samples), "cuda")
+    evaluate(model, task, shards=1 if recipe.eval_own else ranks)
+    most = samples if recipe.auto_accumulate else recipe.accumulate
+    for accumulate in (parts for parts in range(recipe.accumulate, most) if samples % parts == 0):
+        with suppress(torch.cuda.OutOfMemoryError):
+            _step(network, task, split(batch, accumulate), recipe.amp, MARGIN)
+            return accumulate
+        gc.collect()
+        torch.cuda.empty_cache()
+    _step(network, task, split(batch, most), recipe.amp, margin=0)  # a tight fit is better than the CPU
+    return most
+
+
+def _copies_of_weights(recipe: Recipe, ranks: int) -> int:
+    """Return how many copies of the trained weights a run holds, beside the weights and their gradients."""
+    moments = int(recipe.momentum > 0) if recipe.optimizer == "sgd" else 2
+    if "topology" not in ALGORITHMS[recipe.algo].takes:
+        return moments + 1 + (recipe.noise_std > 0)  # the buckets of the all-reduce; the weights without noise
+    # Two messages, and the scratch space of mixing and of a mean
+    exchange = 3 if ranks > 1 and isinstance(recipe.compression, str) else 1
+    options = recipe.slow_momentum + 2 * (recipe.outer_lr is not None) + 2 * moments * recipe.mix_moments
+    return moments + exchange + options
+
+
+@torch.no_grad()
+def evaluate(model: nn.Module, task: Task, shards: int) -> None:
+    """Score a batch. While a run scores the mean, the learner's own weights take the place of the gradients."""
+    _own_weights = [torch.empty_like(p) for p in model.parameters() if p.requires_grad]
+    for on_host in islice(task.shard_batches("heldout", 0, shards), 1):
+        task.score(model.eval(), to_device(on_host, "cuda"))
+
+
+def _step(network: nn.Module, task: Task, parts: list[Batch], amp: bool, margin: float) -> None:
+    """Run a step once to let cuDNN choose its kernels, once to measure its memory, and once with the margin."""
+
+    def passes() -> None:
+        network.train().zero_grad()
+        for part in parts[:2]:  # the second one runs beside the gradients of the first
+            with torch.autocast("cuda", torch.bfloat16, enabled=amp):
+                loss = task.loss(network, part)
+            loss.backward()
+
+    passes()
+    if margin:
+        torch.cuda.reset_peak_memory_stats()
+        passes()
+        transient = torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated()
+        _reserved = torch.empty(int(margin * transient), dtype=torch.uint8, device="cuda")
+        passes()

@@ -1,0 +1,151 @@
+"""The evaluated mean with the lowest held-out loss, which a run keeps in RUN/best.pt.
+
+Every learner holds the mean while it is evaluated, so keeping it needs no communication. In an elastic job each learner
+offers it to its own disk, and so it survives the loss of a host.
+
+Many scripts write a best.pt of their own. If the name is taken, the run uses RUN/.horovod_dpsgd/best.pt.
+"""
+
+import math
+import os
+import pickle
+from collections import deque
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any, TypedDict, cast
+
+from torch import nn
+
+from horovod_dpsgd.algorithms.base import copy_state
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.evaluation import Heldout
+from horovod_dpsgd.training.storage import frozen_base, model_folder, own_files, run_folder
+
+FILE = "best.pt"
+
+
+class Record(TypedDict):
+    """An evaluation, as `best` in `result.json` has it."""
+
+    step: int
+    loss: float
+    error_percent: float
+
+
+class BestModel:
+    """Tracks the best evaluation of a run. writes: whether this process also saves its model.
+
+    record: the best evaluation so far. The file of a host that has joined after it holds a worse model.
+    """
+
+    def __init__(self, run: Path, writes: bool) -> None:
+        self.record: Record | None = None
+        self._run, self._writes = run, writes
+        self._saved_loss = math.inf
+        self._writer = ThreadPoolExecutor(1, "horovod_dpsgd-best")  # so that no partner waits for this disk
+        self._writing: list[Future[None]] = []
+        self._unwritten = deque[dict[str, Any]](maxlen=1)  # or copies of the model would pile up behind a slow disk
+
+    def begin(self, step: int) -> None:
+        """Take over the file of a resumed run, which may be newer than its checkpoint."""
+        if not self._writes:
+            return
+        with run_folder.writing(self._run, "best"):
+            for path in _places(self._run):
+                if path.is_file() and (problem := damage(path)):
+                    say(f"warning: {path} is damaged, or no file of PyTorch ({problem}): the run does not use it")
+                if step == 0 and record_in(path):  # without a checkpoint nothing shows that the data are the same
+                    path.unlink()
+            _, saved = _locate(self._run)
+            if saved:
+                self.note(saved)
+                self._saved_loss = saved["loss"]
+
+    def note(self, record: Record) -> bool:
+        """Return whether this evaluation is the best so far, and if so remember it."""
+        is_best = record["loss"] < (self.record["loss"] if self.record else math.inf)
+        if is_best:
+            self.record = record
+        return is_best
+
+    def update(self, step: int, heldout: Heldout, model: nn.Module) -> bool:
+        """Call it while `model` holds the weights that were evaluated. Returns whether they are the best so far."""
+        record = Record(step=step, loss=heldout.loss, error_percent=heldout.error_percent)
+        if self._writes and heldout.loss < self._saved_loss:
+            self._saved_loss = heldout.loss
+            state = {"record": record, "model": model.state_dict()}
+            frozen_base.leave_out(state, model_folder.base_weights(self._run, model), None)
+            self._unwritten.append(copy_state(state))
+            self._writing.append(self._writer.submit(self._write))
+        return self.note(record)
+
+    def wait(self) -> None:
+        """Return when the file is written."""
+        while self._writing:
+            self._writing.pop().result()
+
+    def _write(self) -> None:
+        if not self._unwritten:
+            return
+        state = self._unwritten.pop()
+        try:
+            with run_folder.writing(self._run, "best"):
+                path, saved = _locate(self._run)
+                path.parent.mkdir(exist_ok=True)
+                for abandoned in path.parent.glob(f".{FILE}.{'[0-9a-f]' * 32}"):
+                    abandoned.unlink()
+                if not saved or state["record"]["loss"] < saved["loss"]:
+                    write_state(path, state)
+        except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
+            say(f"warning: the best model, of step {state['record']['step']}, is not saved: {error}")
+
+
+def set_aside_foreign(run: Path) -> None:
+    """Call it before a new run starts. A best model in its folder is another run's, which the user has put there."""
+    if record_in(run / FILE):
+        own_files.set_aside(run / FILE)
+
+
+def _places(run: Path) -> tuple[Path, Path]:
+    return run / FILE, run / own_files.RECORDS / FILE
+
+
+def _locate(run: Path) -> tuple[Path, Record | None]:
+    """Return where the run's best model is or is to be written, and its evaluation if it exists."""
+    usual, other = _places(run)
+    if other.exists():
+        return other, record_in(other)
+    record = record_in(usual)
+    is_taken = os.path.lexists(usual) and not record
+    return other if is_taken else usual, record
+
+
+def record_in(path: Path) -> Record | None:
+    """Return the evaluation in a file, or None unless it is an intact best model of a run."""
+    if not path.is_file() or damage(path):
+        return None
+    try:
+        state = peek(path)
+    except (RuntimeError, pickle.UnpicklingError):  # such as TorchScript, or a pickled model
+        return None
+    record = state.get("record") if isinstance(state, dict) else None
+    return cast(Record, record) if isinstance(record, dict) and record.keys() >= Record.__required_keys__ else None
+
+
+def find(runs: list[Path]) -> Path:
+    """Return the best model in the folders that the hosts of one run have. Raises DataError if none has it."""
+    records = {path: record for path, record in map(_locate, runs) if record}
+    if not records:
+        if (runs[0] / FILE).exists():
+            raise DataError(f"{runs[0] / FILE} is damaged, or was not written by the run")
+        raise DataError(f"{runs[0]} has no {FILE}: no evaluation has saved its model there")
+    path = min(records, key=lambda path: records[path]["loss"])
+    for best in filter(None, (run_folder.read_result(run).get("best") for run in runs)):
+        if best["step"] != records[path]["step"] and best["loss"] < records[path]["loss"]:
+            raise DataError(
+                f"the best model is that of step {best['step']}, but this folder has step {records[path]['step']}: "
+                f"use the folder of a host that was training then, or give {path} in place of the run"
+            )
+    return path

@@ -1,0 +1,312 @@
+"""Checkpoints: n learners have n different models, so a checkpoint is a folder with a file for each of them.
+
+    checkpoints/step-00001000/learner-003.pt, ..., manifest.json
+
+The folder counts as a checkpoint only when all files are complete and on disk, and the manifest, written last, has the
+size and the SHA-256 of each (as `sha256sum` prints it). All learners must see the same folder.
+"""
+
+from __future__ import annotations
+
+import json
+import pickle
+import random
+import re
+import shutil
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.formats import FORMAT
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import retention
+from horovod_dpsgd.system.checkpoint_files import write_state
+from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync, write_whole
+from horovod_dpsgd.training.storage import frozen_base, upgrade
+
+MANIFEST = "manifest.json"
+NAME = re.compile(r"step-\d{8,}")
+
+Keys = tuple[Any, ...]  # the path to a value in nested dictionaries
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """The manifest of a checkpoint. files: size in bytes and SHA-256 by file name. data: the data set's fingerprint."""
+
+    folder: Path
+    step: int
+    learners: int
+    files: dict[str, tuple[int, str]]
+    data: dict[str, Any]
+    is_temporary: bool = False
+
+    @classmethod
+    def read(cls, folder: Path) -> Manifest:
+        """Read a checkpoint's manifest. Raises ValueError if it is missing or damaged, and DataError if too new."""
+        try:
+            keys = upgrade.manifest(json.loads((folder / MANIFEST).read_text()), folder)
+            files = {str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()}
+            step, learners = int(keys["step"]), int(keys["learners"])
+            manifest = cls(folder, step, learners, files, dict(keys["data"]), keys["temporary"])
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
+        if set(files) != {file_name(rank) for rank in range(manifest.learners)}:
+            raise ValueError(f"{MANIFEST} does not name the files of {manifest.learners} learners")
+        return manifest
+
+    def damage(self, share: int = 0, shares: int = 1) -> str | None:
+        """Return what is wrong with the files, or None. Checks every `shares`-th file from `share` on.
+
+        Raises DataError if one cannot be read. That does not show that it is damaged: errors of NFS and Lustre pass.
+        """
+        for name in sorted(self.files)[share::shares]:
+            path, (size, digest) = self.folder / name, self.files[name]
+            try:
+                if path.stat().st_size != size:
+                    return f"{name} has {path.stat().st_size} bytes and not {size}"
+                if sha256(path) != digest:
+                    return f"{name} has changed since it was written (wrong SHA-256)"
+            except (FileNotFoundError, IsADirectoryError) as error:
+                return f"{name}: {error.strerror}"
+            except OSError as error:
+                raise DataError(f"{path} cannot be read. Check the disk, and try again: {error.strerror}") from None
+        return None
+
+
+def save(
+    folder: Path,
+    step: int,
+    state: dict[str, Any],
+    learners: Learners,
+    keep: int = 0,
+    data: dict[str, float] | None = None,
+    is_temporary: bool = False,
+) -> Path:
+    """Write all learners' `state` as the checkpoint of `step`. Collective.
+
+    keep, is_temporary: see `retention`. data: the fingerprint of the data set.
+
+    Waits however slow the file system is. Raises CheckpointError on the learner that cannot write its file; older
+    checkpoints stay as they are.
+    """
+    learners = learners.patient()
+    final = folder_of(folder, step)
+    partial = folder / f".{final.name}.partial"
+    if learners.rank == 0:
+        for left in (*folder.glob(".step-*.partial"), *folder.glob(".step-*.old")):  # left by a run that was killed
+            shutil.rmtree(left)
+        for left in filter(is_half_moved, folder.glob("step-*")):
+            shutil.rmtree(_rename_for_deletion(left))
+        partial.mkdir(parents=True)
+    learners.barrier("the start of a checkpoint")
+    file = partial / file_name(learners.rank)
+    write_state(file, state | {"random": _random_state()})
+    written = learners.gather((file.name, (file.stat().st_size, sha256(file))))
+    if learners.rank == 0:
+        about: dict[str, Any] = {"format": FORMAT, "step": step, "learners": learners.size, "temporary": is_temporary}
+        about |= {"data": data or {}, "files": dict(written)}
+        write_whole(partial / MANIFEST, json.dumps(about, indent=1) + "\n")
+        old = _rename_for_deletion(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
+        move_folder(partial, final)
+        sync(folder)
+        if old is not None:
+            shutil.rmtree(old)
+        # Later ones do not count: they were damaged when this run was resumed.
+        older = {path: _is_temporary(path) for path in folders(folder) if step_of(path) < step}
+        for path in retention.surplus(older, keep, is_temporary):
+            shutil.rmtree(_rename_for_deletion(path))
+    learners.barrier("the end of a checkpoint")
+    return final
+
+
+def _is_temporary(folder: Path) -> bool:
+    try:
+        return Manifest.read(folder).is_temporary
+    except ValueError:  # a damaged checkpoint is deleted in its turn
+        return False
+
+
+def newest(folder: Path, say: Callable[[str], None], learners: Learners | None = None) -> Manifest | None:
+    """Return the newest undamaged checkpoint in `folder`, or None if there is none. Collective if given `learners`.
+
+    Every learner checks a part of the files. `say` gets a line for each damaged checkpoint. Raises DataError, on all
+    learners, if every checkpoint is damaged.
+    """
+    rank, size = (learners.rank, learners.size) if learners else (0, 1)
+    candidates = folders(folder) if rank == 0 else []
+    if learners:
+        learners = learners.patient()
+        candidates = learners.broadcast(candidates)
+
+    def check(candidate: Path) -> tuple[Manifest | None, str | None]:
+        try:
+            manifest = Manifest.read(candidate)
+        except ValueError as error:
+            return None, str(error)
+        return manifest, manifest.damage(rank, size)
+
+    for candidate in candidates:
+        read = partial(check, candidate)
+        manifest, problem = learners.all_or_none(read, "checking a checkpoint") if learners else read()
+        problems = list(filter(None, learners.gather(problem) if learners else [problem]))
+        if not problems:
+            return manifest
+        if rank == 0:
+            say(f"checkpoint {candidate} is damaged and skipped: {problems[0]}")
+    if candidates:
+        raise DataError(f"none of the {len(candidates)} checkpoints in {folder} is intact")
+    return None
+
+
+def load(manifest: Manifest, learners: Learners) -> dict[str, Any]:
+    """Return this learner's state from a checkpoint of as many learners, and restore its random state. Collective.
+
+    Raises DataError, on all learners, if `read` does on one.
+    """
+    state = learners.patient().all_or_none(partial(read, manifest, learners.rank), "reading a checkpoint")
+    _set_random_state(state.pop("random"))
+    return state
+
+
+def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
+    """Return the mean of all states in a checkpoint, for any number of learners. Collective.
+
+    Weights and optimizer state are averaged. Entries that are not floating-point tensors (counters, names) are learner
+    0's. The random state is left out. Every learner reads a part of the files. Raises DataError, on all learners, if
+    `read` does on one.
+    """
+    ranks, patient = range(learners.rank, manifest.learners, learners.size), learners.patient()
+    states = ({key: part for key, part in read(manifest, rank).items() if key != "random"} for rank in ranks)
+    means, counts = patient.all_or_none(partial(_means, states), "reading a checkpoint")
+    return _nested(_mean_of_means(means, counts, patient))
+
+
+def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:
+    """Return the mean model of the checkpoint `manifest` as a state dict. Integer entries are rank 0's."""
+    means, _ = _means(read(manifest, rank)["algorithm"]["model"] for rank in range(manifest.learners))
+    return _nested(means)
+
+
+def _means(states: Iterable[dict[str, Any]]) -> tuple[dict[Keys, Any], Counter[Keys]]:
+    """Return the means over saved states, and how many tensors went into each.
+
+    Only two states are in memory at a time. An entry that some learners lack, such as optimizer state of a parameter
+    without gradients, is the others' mean.
+    """
+    means: dict[Keys, Any] = {}
+    counts: Counter[Keys] = Counter()
+    for keys, value in chain.from_iterable(map(_values, states)):
+        if isinstance(value, torch.Tensor) and value.is_floating_point():
+            counts[keys] += 1
+            if counts[keys] > 1:
+                mean, new = means[keys].double(), value.double()
+                # lerp subtracts, which would turn a mask's -inf into NaN
+                value = torch.where(mean == new, new, mean.lerp(new, 1 / counts[keys])).to(value.dtype)
+        elif keys in means:
+            continue
+        means[keys] = value
+    return means, counts
+
+
+def _mean_of_means(means: dict[Keys, Any], counts: Counter[Keys], learners: Learners) -> dict[Keys, Any]:
+    """Combine the learners' `means`, weighted by `counts`. Other entries are learner 0's. Collective."""
+    shapes = {keys: (count, means[keys].shape, means[keys].dtype) for keys, count in counts.items()}
+    everyone = learners.gather(shapes, "reading a checkpoint")
+    result = learners.broadcast({keys: None if keys in counts else value for keys, value in means.items()})
+    for keys in dict.fromkeys(keys for saved in everyone for keys in saved):
+        entries = [saved[keys] for saved in everyone if keys in saved]
+        _, shape, dtype = entries[0]
+        part = means[keys].double() * counts[keys] if keys in counts else torch.zeros(shape, dtype=torch.float64)
+        mean = learners.sum(part).div_(sum(count for count, _, _ in entries))
+        learners.broadcast_(mean)  # MPI need not give all the same bits
+        result[keys] = mean.to(dtype)
+    return result
+
+
+def _values(state: dict[str, Any], above: Keys = ()) -> Iterator[tuple[Keys, Any]]:
+    """Yield every value in nested dictionaries, with its path."""
+    for key, value in state.items():
+        if isinstance(value, dict) and value:
+            yield from _values(value, (*above, key))
+        else:
+            yield (*above, key), value
+
+
+def _nested(values: dict[Keys, Any]) -> dict[str, Any]:
+    """Return the nested dictionaries that `_values` flattened."""
+    state: dict[str, Any] = {}
+    for keys, value in values.items():
+        inner = state
+        for key in keys[:-1]:
+            inner = inner.setdefault(key, {})
+        if isinstance(value, dict):
+            inner.setdefault(keys[-1], {})  # another learner's may have entries
+        else:
+            inner[keys[-1]] = value
+    return state
+
+
+def folder_of(checkpoints: Path, step: int) -> Path:
+    """Return the folder of the checkpoint of `step`."""
+    return checkpoints / f"step-{step:08d}"
+
+
+def file_name(rank: int) -> str:
+    return f"learner-{rank:03d}.pt"
+
+
+def read(manifest: Manifest, rank: int) -> dict[str, Any]:
+    """Return a learner's state in a checkpoint, without running code from the file.
+
+    Raises DataError if the file holds more than tensors, numbers and text.
+    """
+    path = manifest.folder / file_name(rank)
+    try:
+        with upgrade.arrays_allowed():
+            state: dict[str, Any] = torch.load(path, map_location="cpu", weights_only=True)
+    except pickle.UnpicklingError as error:
+        match = re.search(r"GLOBAL (\S+)", str(error))
+        what = f"it asks for {match[1]}" if match else "it is damaged"
+        raise DataError(f"{path} is not loaded: {what}, but only tensors, numbers and text are allowed") from error
+    if "left_out" in state.get("algorithm", {}):
+        state["algorithm"]["model"] |= frozen_base.saved(manifest.folder.parent.parent)
+    return state
+
+
+def step_of(folder: Path) -> int:
+    return int(folder.name.removeprefix("step-"))
+
+
+def folders(folder: Path) -> list[Path]:
+    """Return the checkpoints' folders, the newest first. Other files are ignored."""
+    named = (path for path in folder.glob("step-*") if NAME.fullmatch(path.name))
+    return sorted((path for path in named if not is_half_moved(path)), key=step_of, reverse=True)
+
+
+def _rename_for_deletion(checkpoint: Path) -> Path:
+    """Rename a checkpoint before it is deleted, so that a half-deleted one is never found under its name."""
+    return move_folder(checkpoint, checkpoint.with_name(f".{checkpoint.name}.old"))
+
+
+def _random_state() -> dict[str, Any]:
+    cuda = torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None
+    name, words, *rest = np.random.get_state()
+    numbers = (name, np.asarray(words).tolist(), *rest)  # a list, as weights_only=True reads no arrays
+    return {"python": random.getstate(), "numpy": numbers, "torch": torch.get_rng_state(), "cuda": cuda}
+
+
+def _set_random_state(state: dict[str, Any]) -> None:
+    random.setstate(state["python"])
+    np.random.set_state(state["numpy"])
+    torch.set_rng_state(state["torch"])
+    if state["cuda"] is not None:
+        torch.cuda.set_rng_state(state["cuda"])

@@ -1,0 +1,191 @@
+"""A run's model as a folder that its library can load, and the code that loads it.
+
+When a run starts, its task writes everything but the weights to RUN/export. So exporting needs neither the data nor the
+base model.
+"""
+
+import filecmp
+import json
+import re
+import shutil
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from torch import Tensor, nn
+
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.formats import FORMAT
+from horovod_dpsgd.system.files import move_folder, write_json, write_whole
+from horovod_dpsgd.training.storage import own_files, transformers_layout, upgrade
+from horovod_dpsgd.training.task import Task
+
+FOLDER = "export"
+IS_OWN = Path(own_files.RECORDS, "export-is-own")  # exists if that folder had no files of the user
+TENSORS = "tensors.json"  # the state dict's key for each exported tensor
+LOADING = "loading.json"  # the task's `loading_code` for a "folder" and for a single "file"; written last
+CONVERSIONS = "conversions.json"  # how transformers changed the layout of the base model's tensors when it loaded them
+USAGE = "usage.py"  # in an export: the code that loads it
+CLASSES = "classes.json"
+CLASS_CHECKSUMS = "class-checksums.json"  # of samples, by which a task recognizes a class that was renamed
+ADAPTER_CONFIG = "adapter_config.json"
+MODEL_CONFIG = "config.json"
+
+FIND_FOLDER = """import os
+folder, name = os.path.split(os.path.abspath(globals().get("__file__", "")))
+if name != "usage.py":  # this code was pasted elsewhere, or is run by exec()
+    folder = {typed!r}
+"""
+
+
+def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
+    """Write RUN/export, unless it is up to date. Raises UserError if it cannot be written."""
+    folder = run / FOLDER
+    if (folder / LOADING).exists() and saved_classes(run) == list(task.class_names):
+        return
+    model = task.make_model() if model is None else model
+    try:
+        (run / own_files.RECORDS).mkdir(exist_ok=True)
+        if not any(folder.glob("*")):
+            (run / IS_OWN).touch()
+        if (run / IS_OWN).exists() or (folder / TENSORS).exists():
+            _write(folder, task, model)
+        else:
+            _add_to_users_folder(folder, task, model)
+    except OSError as error:
+        raise UserError(f"cannot write {folder}: {error}") from error
+
+
+def remove(run: Path) -> None:
+    """Let the next `prepare` write RUN/export anew."""
+    if (run / FOLDER / LOADING).exists():
+        for name in (LOADING, TENSORS):
+            (run / FOLDER / name).unlink(missing_ok=True)
+        if (run / IS_OWN).exists():
+            shutil.rmtree(run / FOLDER)
+
+
+def _add_to_users_folder(folder: Path, task: Task, model: nn.Module) -> None:
+    with TemporaryDirectory(dir=folder.parent) as parent:
+        _write(new := Path(parent, FOLDER), task, model)
+        for path in filter(Path.is_file, new.rglob("*")):
+            if (existing := folder / path.relative_to(new)).exists() and not filecmp.cmp(path, existing, shallow=False):
+                own_files.set_aside(existing)
+        move_folder(new, folder)
+
+
+def _write(folder: Path, task: Task, model: nn.Module) -> None:
+    folder.mkdir(exist_ok=True)
+    if task.class_names:
+        write_json(folder / CLASSES, list(task.class_names))
+    if tensors := _save_config(task, model, folder):
+        write_json(folder / TENSORS, tensors)
+        if (conversions := transformers_layout.used_conversions(model)) is not None:
+            write_json(folder / CONVERSIONS, conversions)
+        code = {"folder": task.loading_code(model, False), "file": task.loading_code(model, True)}
+        write_json(folder / LOADING, {"format": FORMAT, **code})
+
+
+def _save_config(task: Task, model: nn.Module, folder: Path) -> dict[str, str]:
+    try:
+        return task.save_config(model, folder)
+    except FileExistsError:  # the task creates the folder itself
+        with TemporaryDirectory(dir=folder.parent) as parent:
+            tensors = task.save_config(model, Path(parent, FOLDER))
+            move_folder(Path(parent, FOLDER), folder)
+        return tensors
+
+
+def saved_classes(run: Path) -> list[str]:
+    """Return the names of the classes that the run was trained on, if it has stored them."""
+    return list(_read(run / FOLDER / CLASSES)) if (run / FOLDER / CLASSES).exists() else []
+
+
+def base_weights(run: Path, model: nn.Module) -> list[str]:
+    """Return the state dict's keys that the base model of a LoRA run supplies. Other runs have none."""
+    if not (run / FOLDER / ADAPTER_CONFIG).exists():
+        return []
+    adapter = set(_read(run / FOLDER / TENSORS).values())
+    frozen = [key for key, weight in model.named_parameters(remove_duplicate=False) if not weight.requires_grad]
+    # peft keeps a frozen copy of a new head, whose random weights are not in the base model's files.
+    return [key for key in frozen if key not in adapter and ".original_module." not in key]
+
+
+def copy(run: Path, target: Path) -> tuple[Path, dict[str, str]]:
+    """Copy everything but the weights to `target`. Return the weights' file, and the state dict's key for each tensor.
+
+    Raises UserError if the run has no such files, or if `target` holds a model that would be loaded in their place.
+    """
+    folder = run / FOLDER
+    if not (folder / TENSORS).exists():
+        raise UserError(
+            f"{run} has no {FOLDER}/{TENSORS}, which a folder needs: give a .safetensors or .pt file. "
+            f"For an older run, train ... --output {run} --resume adds it"
+        )
+    adapter = (folder / ADAPTER_CONFIG).exists()
+    if (target / (MODEL_CONFIG if adapter else ADAPTER_CONFIG)).exists():
+        raise UserError(f"{target} already holds {'a full model' if adapter else 'an adapter'}: choose another folder")
+    _copy_files(folder, target)
+    return target / ("adapter_model.safetensors" if adapter else "model.safetensors"), _read(folder / TENSORS)
+
+
+def in_file_layout(run: Path, weights: dict[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors that `copy` has named as their library saves them. Only transformers 5 changes them."""
+    folder = run / FOLDER
+    config = _read(folder / MODEL_CONFIG) if (folder / MODEL_CONFIG).exists() else {}
+    if not (isinstance(config, dict) and config.get("architectures")) or _uses_state_dict(loading_code(run, False)):
+        return weights
+    if config.get("transformers_version", "4.").startswith("4."):
+        return weights
+    used = _read(folder / CONVERSIONS) if (folder / CONVERSIONS).exists() else None
+    return transformers_layout.convert(weights, folder, used)
+
+
+def loading_code(run: Path, single_file: bool) -> str:
+    """Return the `Task.loading_code` that the run has stored, or "" if it has none."""
+    if not (run / FOLDER / LOADING).exists():
+        return ""
+    stored = upgrade.loading_code(_read(run / FOLDER / LOADING), run / FOLDER / LOADING)
+    return (stored["file" if single_file else "folder"] or "").strip()
+
+
+def add_usage(run: Path, weights: Path, single_file: bool) -> str:
+    """Return the code that loads the exported `weights`, or "" if the run has none.
+
+    It is also saved with the export, where it finds the files from its own path, so that they can be moved. A single
+    file, such as model.pt, gets the other files that it needs in a folder beside it, model-files.
+    """
+    if not (code := loading_code(run, single_file)):
+        return ""
+    if single_file:
+        folder = weights.with_name(f"{weights.stem}-files")
+        path_code = f'folder.removesuffix("-files") + "{weights.suffix}"'
+        _copy_files(run / FOLDER, folder)
+    else:
+        folder, path_code = weights.parent, f'folder + "/{weights.name}"'
+    if _uses_state_dict(code):
+        if weights.suffix == ".safetensors":
+            code = f"from safetensors.torch import load_file\nstate_dict = load_file({path_code})\n{code}"
+        else:
+            code = f"import torch\nstate_dict = torch.load({path_code})\n{code}"
+    write_whole(folder / USAGE, f"{FIND_FOLDER.format(typed=str(folder))}{code}\n")
+    return f"folder = {str(folder)!r}\n{code}\n"
+
+
+def _uses_state_dict(code: str) -> bool:
+    return re.search(r"\bstate_dict\b", code) is not None
+
+
+def _copy_files(folder: Path, target: Path) -> None:
+    internal = shutil.ignore_patterns(TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS)
+    try:
+        shutil.copytree(folder, target, ignore=internal, copy_function=shutil.copyfile, dirs_exist_ok=True)
+    except OSError as error:
+        raise UserError(f"cannot copy {folder} to {target}: {error}") from error
+
+
+def _read(path: Path) -> Any:
+    try:
+        return json.loads(path.read_text())
+    except (OSError, ValueError) as error:
+        raise UserError(f"cannot read {path}: {error}") from error

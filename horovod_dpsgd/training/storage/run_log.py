@@ -1,0 +1,173 @@
+"""A run's folder: `config.yaml`, `metrics.jsonl`, TensorBoard events, `result.json`; and the progress on the screen.
+
+`result.json` appears when the run has completed or diverged, `interrupted.json` when it was asked to end.
+
+Only rank 0 writes. The other learners have a `SilentRunLog`, so that the training loop need not ask for the rank.
+"""
+
+import json
+import math
+import platform
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from horovod_dpsgd import __version__
+from horovod_dpsgd.job.connecting import connect_any
+from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
+from horovod_dpsgd.terminal import installed, progress
+from horovod_dpsgd.training.config.recipe import Recipe
+
+CONFIG, METRICS = "config.yaml", "metrics.jsonl"
+RESULT, INTERRUPTED = "result.json", "interrupted.json"  # at most one of them
+
+
+class SilentRunLog:
+    """The log of the learners that do not write."""
+
+    def done(self, steps: int) -> None:
+        """Show that this many steps are done."""
+
+    @contextmanager
+    def aside(self, work: str, total: int | None = None, unit: str = "") -> Iterator[Callable[[int], object]]:
+        """Inside the block, show work that is no training step. Call what it yields with numbers of units done."""
+        yield lambda _units: None
+
+    def metrics(self, step: int, values: dict[str, float]) -> None:
+        """Log `values` for `step`."""
+
+    def histogram(self, step: int, name: str, counts: dict[int, int]) -> None:
+        """Log how often each value has occurred up to `step`."""
+
+    def say(self, line: str) -> None:
+        """Print a line for the user."""
+
+    def end(self, file: str, values: dict[str, Any]) -> None:
+        """Write how the run has ended. file: RESULT or INTERRUPTED."""
+
+    def close(self) -> None:
+        """Release files and the terminal."""
+
+
+class RunLog(SilentRunLog):
+    """The log of rank 0, in `folder`.
+
+    done: the steps of `total` that a resumed run has already taken. tokens: `Task.tokens_per_sample`.
+    """
+
+    def __init__(
+        self, folder: Path, recipe: Recipe, done: int, total: int, task_name: str = "", tokens: int | None = None
+    ) -> None:
+        from torch.utils.tensorboard import SummaryWriter
+
+        self.folder, self._batch_size, self._tokens = folder, recipe.batch_size, tokens
+        self._shown_loss = ""
+        write_whole(folder / CONFIG, recipe.text())
+        (folder / INTERRUPTED).unlink(missing_ok=True)
+        if (folder / RESULT).exists():  # of a shorter run, which now continues
+            (folder / RESULT).rename(folder / f"result-step-{done:08d}.json")
+        _keep_lines_until(folder / METRICS, done)
+        self._lines = (folder / METRICS).open("a")
+        self._events = SummaryWriter(str(folder), purge_step=done + 1)
+        self._bar = progress.bar(f"{task_name or recipe.task} {recipe.algo}", total, done=done)
+
+    def done(self, steps: int) -> None:
+        bar = self._bar
+        if not bar.disable:  # under TQDM_DISABLE=1 it has no clock
+            rate = (steps - bar.initial) * self._batch_size / (time.time() - bar.start_t)
+            bar.set_postfix_str(describe_speed(rate, self._tokens) + self._shown_loss, refresh=False)
+        bar.update(steps - bar.n)
+
+    @contextmanager
+    def aside(self, work: str, total: int | None = None, unit: str = "") -> Iterator[Callable[[int], object]]:
+        with progress.aside(self._bar, work, total, unit) as bar:
+            yield bar.update
+
+    def metrics(self, step: int, values: dict[str, float]) -> None:
+        self._lines.write(json.dumps({"step": step} | json_numbers(values)) + "\n")
+        self._lines.flush()
+        for name, value in values.items():
+            self._events.add_scalar(name, value, step)
+        if "train_loss" in values:
+            self._shown_loss = f", loss {values['train_loss']:.4g}"
+            self.done(self._bar.n)
+
+    def histogram(self, step: int, name: str, counts: dict[int, int]) -> None:
+        values = np.array(list(counts), dtype=float)
+        if values.size:
+            weights = np.array(list(counts.values()), dtype=float)
+            self._events.add_histogram_raw(
+                name,
+                min=values.min(),
+                max=values.max(),
+                num=weights.sum(),
+                sum=values @ weights,
+                sum_squares=values**2 @ weights,
+                bucket_limits=list(values + 0.5),
+                bucket_counts=list(weights),
+                global_step=step,
+            )
+
+    def say(self, line: str) -> None:
+        self._bar.write(line)
+        sys.stdout.flush()  # under a launcher it is a pipe, which would hold the line back
+
+    def end(self, file: str, values: dict[str, Any]) -> None:
+        write_json(self.folder / file, values)
+
+    def close(self) -> None:
+        self._bar.close()
+        self._events.close()
+        self._lines.close()
+
+
+def describe_speed(samples_per_second: float, tokens_per_sample: int | None) -> str:
+    rate = samples_per_second * (tokens_per_sample or 1)
+    return f"{rate:.{int(rate < 10)}f} {'tokens' if tokens_per_sample else 'samples'}/s"
+
+
+def versions() -> dict[str, str]:
+    """Return the versions of all that a result may depend on."""
+    packages = ("torch", "torchvision", "numpy", "mpi4py", "horovod", "transformers", "tokenizers")
+    found = {name: installed.version(name) or "not installed" for name in packages}
+    library = connect_any().group.name
+    return {"horovod_dpsgd": __version__, "python": platform.python_version(), **found, "mpi_library": library}
+
+
+def git_revision() -> str | None:
+    """Return the commit of this code, with "-dirty" if files have changed; None outside a clone of this project."""
+    root = Path(__file__).resolve().parents[3]
+    if not ((root / ".git").exists() and (root / "benchmarks/nlp").is_dir()):  # git would find a user's repository
+        return None
+    command = ["git", "-C", str(root), "describe", "--always", "--dirty", "--abbrev=12"]
+    try:
+        return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
+    except (OSError, subprocess.CalledProcessError):
+        return None
+
+
+def whole_lines(text: str) -> list[str]:
+    """Return the lines of a run's metrics, without a last one that is cut short, as in a copy of a running job."""
+    *lines, last = text.split("\n")
+    return lines if _step_of(last) == math.inf else [*lines, last]
+
+
+def _keep_lines_until(path: Path, step: int) -> None:
+    """Drop the lines after the checkpoint that a run is resumed from."""
+    if path.exists():
+        lines = whole_lines(path.read_text(encoding="utf-8", errors="replace"))
+        write_whole(path, "".join(f"{line}\n" for line in lines if _step_of(line) <= step))
+
+
+def _step_of(line: str) -> float:
+    """Return the step of a line; infinity if it is damaged, as by a machine that lost power."""
+    try:
+        return float(json.loads(line)["step"])
+    except (ValueError, TypeError, KeyError):
+        return math.inf

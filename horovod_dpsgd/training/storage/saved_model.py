@@ -1,0 +1,122 @@
+"""Find the mean model of a run, whichever kind of job or script has saved it."""
+
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from torch import Tensor
+
+from horovod_dpsgd.errors import DataError, UserError
+from horovod_dpsgd.system.checkpoint_files import damage, peek
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.storage import best_model, checkpoint, frozen_base, run_folder, script_checkpoint
+from horovod_dpsgd.training.storage.checkpoint import Manifest
+from horovod_dpsgd.training.storage.run_log import CONFIG
+
+
+@dataclass(frozen=True)
+class SavedModel:
+    """The mean of the learners' models after a step.
+
+    weights: a state dict. Tied tensors are stored under each of their names.
+    left_out: the fingerprints of LoRA's base, which `weights` lacks if the run has no copy of it.
+    run: the run's folder. None for the checkpoint of a script.
+    origin: where the weights are from, for the user.
+    """
+
+    weights: dict[str, Tensor]
+    left_out: dict[str, int]
+    step: int
+    run: Path | None
+    origin: str
+
+
+def load(places: list[Path], step: int | None = None, best: bool = False) -> SavedModel:
+    """Return the model of the newest intact checkpoint, of a step, or of the best evaluation. Raises UserError.
+
+    places: a run, one of its checkpoints, its best.pt, or the folders of several disks.
+    """
+    first = places[0]
+    run = run_around(first)
+    if (run / CONFIG).is_file() and (run / run_folder.RECORDS).is_dir():
+        recipe_file.read(run / CONFIG)  # which refuses a newer format
+    if _is_best(first):
+        return _best(first)
+    if best:
+        return _best(best_model.find([run_around(place) for place in places]))
+    if not checkpoint.folders(run / "checkpoints") and not _has_manifest(first):
+        folders = [path / "checkpoints" if _is_elastic(path) else path for path in places]
+        if saved := script_checkpoint.find(folders, step, run if _is_elastic(run) else None):
+            origin = f"the model after step {saved.step}, from {', '.join(map(str, saved.files))}"
+            return SavedModel(*saved.mean_model(), saved.step, saved.run, origin)
+    if len(places) > 1:
+        raise UserError(f"none of {', '.join(map(str, places))} holds a script's checkpoint")
+    manifest = _manifest(first if _has_manifest(first) else run / "checkpoints", step)
+    left_out = checkpoint.read(manifest, 0)["algorithm"].get("left_out", {})
+    origin = f"the mean of {manifest.learners} learners after step {manifest.step}"
+    return SavedModel(checkpoint.mean_model(manifest), left_out, manifest.step, run, origin)
+
+
+def data_fingerprint(run: Path) -> dict[str, float]:
+    """Return the `Task.known_by` of the data that a run was trained on. It is empty if the run has not stored it."""
+    if stored := run_folder.read_result(run).get("data_fingerprint"):
+        return dict(stored)
+    for folder in checkpoint.folders(run / "checkpoints"):
+        with suppress(ValueError):  # `load` reports a damaged checkpoint
+            return Manifest.read(folder).data
+    for path in sorted(run.glob("checkpoints/*.pt"), reverse=True):
+        if not damage(path, with_tensors=False):
+            return dict(peek(path)["registered"][0]["data"])
+    return {}
+
+
+def run_around(path: Path) -> Path:
+    """Return the run folder if `path` is its best.pt, its checkpoints/ or one of these, and otherwise `path`."""
+    if _is_best(path):
+        return path.parents[1] if path.parent.name == run_folder.RECORDS else path.parent
+    for folder in (path.resolve(), path.resolve().parent):
+        if folder.name == "checkpoints" and (_is_elastic(folder.parent) or checkpoint.folders(folder)):
+            return folder.parent
+    return path
+
+
+def _is_best(path: Path) -> bool:
+    """Return whether this is a run's best.pt. A script may have given the same name to a checkpoint of its own."""
+    if path.name == best_model.FILE and path.is_file() and (problem := damage(path)):
+        raise DataError(f"{path} is damaged ({problem})")
+    return path.match("best*.pt") and best_model.record_in(path) is not None
+
+
+def _best(path: Path) -> SavedModel:
+    state, run = peek(path), run_around(path)
+    step, loss = state["record"]["step"], state["record"]["loss"]
+    origin = f"the best model, after step {step} (held-out loss {loss:.4f})"
+    return SavedModel(frozen_base.saved(run) | state["model"], state.get("left_out", {}), step, run, origin)
+
+
+def _is_elastic(run: Path) -> bool:
+    return (run / run_folder.JOB).exists()
+
+
+def _has_manifest(folder: Path) -> bool:
+    """Return whether the folder is one checkpoint of a training command in a fixed group."""
+    return (folder / checkpoint.MANIFEST).exists() and (folder / checkpoint.file_name(0)).exists()
+
+
+def _manifest(folder: Path, step: int | None) -> Manifest:
+    """folder: one checkpoint, or the folder of all."""
+    is_one = _has_manifest(folder)
+    if step is None and not is_one:
+        newest = checkpoint.newest(folder, say)
+        if newest is None:
+            raise UserError(f"{folder} holds no checkpoint")
+        return newest
+    try:
+        manifest = Manifest.read(folder if is_one or step is None else checkpoint.folder_of(folder, step))
+        problem = manifest.damage() if step in (None, manifest.step) else f"it is not of step {step}"
+    except ValueError as error:
+        raise UserError(str(error)) from error
+    if problem:
+        raise UserError(f"{manifest.folder}: {problem}")
+    return manifest

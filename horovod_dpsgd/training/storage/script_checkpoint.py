@@ -1,0 +1,60 @@
+"""Read what `checkpointing()` or a framework has saved: in a user's script, or in an elastic run of a recipe."""
+
+import sys
+from dataclasses import dataclass
+from pathlib import Path
+
+from torch import Tensor
+
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.script.checkpoints import local_files
+from horovod_dpsgd.system.checkpoint_files import damage, peek
+from horovod_dpsgd.training.storage import frozen_base
+
+PATTERNS = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
+
+
+@dataclass(frozen=True)
+class ScriptCheckpoint:
+    """files: one with the mean weights, or one for each learner. run: the folder of an elastic run, if it is one."""
+
+    files: tuple[Path, ...]
+    step: int
+    run: Path | None
+
+    def mean_model(self) -> tuple[dict[str, Tensor], dict[str, int]]:
+        """Return the mean model as a state dict, and the fingerprints of the weights that the files leave out."""
+        state = local_files.decentralized_part(local_files.load_mean(self.files))
+        return (frozen_base.saved(self.run) if self.run else {}) | state["model"], state["left_out"]
+
+
+def find(places: list[Path], step: int | None, run: Path | None) -> ScriptCheckpoint | None:
+    """Return the newest checkpoint in these folders or files, or that of a step. None if they have none at all."""
+    if missing := [place for place in places if not place.exists()]:
+        raise UserError(f"{missing[0]} holds no checkpoint: it is not a folder")
+    paths = [path for place in places for pattern in PATTERNS for path in place.glob(pattern)]
+    ages = {}
+    for path in paths + [place for place in places if place.is_file()]:
+        if problem := damage(path):
+            print(f"{path} is skipped, because it is damaged ({problem})", file=sys.stderr)
+        else:
+            ages[path] = _step(path), path.name.startswith("checkpoint")
+    if not ages:
+        return None
+    ages = {path: age for path, age in ages.items() if step is None or age[0] <= step}
+    newest = max(ages, key=ages.__getitem__, default=None)
+    if newest is None or step not in (None, ages[newest][0]):
+        raise UserError(f"there is no checkpoint of step {step}")
+    files = [newest]
+    if newest.name.startswith("learner_"):  # of a framework in a fixed group, where rank 0 writes the framework's file
+        files = [*newest.parent.glob("optimizer.*"), *newest.parent.glob("learner_*.pt")]
+    elif not ages[newest][1]:
+        files = local_files.saved_with(newest, local_files.newest_by_learner(ages).values())
+    return ScriptCheckpoint(tuple(files), ages[newest][0], run)
+
+
+def _step(path: Path) -> int:
+    try:
+        return int(local_files.decentralized_part(peek(path), str(path))["step"])
+    except (KeyError, AttributeError, TypeError) as error:
+        raise UserError(f"{path} is no checkpoint of a DecentralizedOptimizer: give the folder of a run") from error

@@ -1,0 +1,89 @@
+"""Learners with different code or versions end with an error before they train."""
+
+import importlib
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+from conftest import HUNG, REPOSITORY, environment, mpi_library, slow
+
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.startup import consistency
+
+
+def test_a_digest_tells_names_and_contents(tmp_path):
+    one, two = tmp_path / "one.py", tmp_path / "two.py"
+    one.write_text("x = 1\n")
+    two.write_text("x = 2\n")
+    digests = [consistency.digest(files) for files in ({"a": one}, {"b": one}, {"a": two}, {"a": one, "b": one})]
+    assert len(set(digests)) == 4
+    two.write_text("x = 1\n")
+    assert consistency.digest({"a": two}) == digests[0], "the file's path does not count"
+
+
+def test_own_modules_are_neither_python_s_nor_installed():
+    names = consistency.own_modules().keys()
+    assert __name__ in names
+    assert not names & {"json", "torch", "pytest"}
+
+
+def test_packages_installed_in_other_folders_are_not_own_modules(tmp_path, monkeypatch):
+    """A cluster's PYTHONPATH may name the folder of PyTorch: all learners would read gigabytes."""
+    for folder in ("packages", "packages-of-mine"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / f"{folder.replace('-', '_')}.py").touch()
+        monkeypatch.syspath_prepend(tmp_path / folder)
+    (tmp_path / "packages/packages-1.0.dist-info").mkdir()
+    for name in ("packages", "packages_of_mine"):
+        monkeypatch.setitem(sys.modules, name, importlib.import_module(name))
+    assert {"packages", "packages_of_mine"} & consistency.own_modules().keys() == {"packages_of_mine"}
+    # A script beside installed packages (pip install --target .) is compared, and so are the modules around it
+    monkeypatch.setattr(sys.modules["__main__"], "__file__", str(tmp_path / "packages/train.py"), raising=False)
+    assert {"packages", "packages_of_mine"} <= consistency.own_modules().keys()
+
+
+def test_other_versions_are_named(monkeypatch):
+    class TwoLearners:
+        hosts = ("host1", "host2")
+
+        def gather(self, mine):
+            facts, modules = mine
+            return [mine, (facts | {"torch": "2.8.0", "mpi_library": None}, modules)]
+
+    monkeypatch.setattr(
+        consistency, "versions", lambda: {"torch": "2.9.1", "numpy": "2.2", "mpi_library": "Open MPI 5.0.11"}
+    )
+    with pytest.raises(MachineError) as error:
+        consistency.check_consistency(TwoLearners(), Recipe(task="t", model="m", lr=1, batch_size=1, max_steps=1))
+    words = "learner 1 on host2 differs from learner 0 on host1, which has torch 2.9.1, there 2.8.0; mpi_lib"
+    assert words in str(error.value)
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("change", ["library", slow("script")])
+def test_other_code_on_one_learner_is_named_before_anything_is_trained(loaded_python, tmp_path, change):
+    """Two learners of one job, started from two copies of the repository that differ in a comment."""
+    if shutil.which("mpirun") is None:
+        pytest.skip(mpi_library())
+    other = tmp_path / "other"
+    for folder in ("horovod_dpsgd", "benchmarks"):
+        shutil.copytree(REPOSITORY / folder, other / folder, ignore=shutil.ignore_patterns("__pycache__"))
+    changed = other / ("horovod_dpsgd/lamb.py" if change == "library" else "benchmarks/cv/mnist_task.py")
+    changed.write_text(changed.read_text() + "# a change\n")
+    run = tmp_path / "run"
+    options = ["--synthetic", "--max-steps", "2", "--output", str(run)]
+    parts = []
+    for root in (REPOSITORY, other):
+        train = str(root / "benchmarks/cv/train.py")
+        parts.append(["-np", "1", "env", f"PYTHONPATH={root}", "TESTS_REIMPORT=1", loaded_python, train, *options])
+    command = ["mpirun", "--oversubscribe", *parts[0], ":", *parts[1]]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HUNG, env=environment())
+    assert done.returncode == 2, done.stdout + done.stderr
+    errors = [line for line in done.stderr.splitlines() if "error:" in line]
+    assert len(errors) == 1
+    code = f"code of {'horovod_dpsgd' if change == 'library' else 'benchmarks.cv.mnist_task'}"
+    assert re.search(f"learner 1 on .* differs from learner 0 .*{code} \\w+, there \\w+", errors[0]), errors
+    assert not run.exists()

@@ -1,0 +1,100 @@
+"""What a run settles when it starts, and keeps when it resumes."""
+
+import json
+import shutil
+from types import SimpleNamespace
+
+import pytest
+import torch
+import yaml
+from conftest import HUNG, REPOSITORY, error_line, find_program, run
+
+from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.formats import FORMAT
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.startup import batch_norm
+from horovod_dpsgd.training.storage import checkpoint
+
+BUILT_IN = sorted(REPOSITORY.glob("benchmarks/*/recipes/*.yaml"))
+CV, NLP = (REPOSITORY / "benchmarks" / program / "recipes" for program in ("cv", "nlp"))
+
+
+def settled(words, ranks, folder=CV, samples=10**6):
+    recipe = recipe_of(words.split(), folder)
+    recipe.fit_batch(ranks, samples)
+    recipe.check_learners(ranks)
+    return recipe
+
+
+@pytest.mark.parametrize("path", BUILT_IN, ids=lambda path: path.stem)
+def test_every_built_in_recipe_fits_any_number_of_ranks_and_resumes_so(path, tmp_path):
+    keys = yaml.safe_load(path.read_text())
+    for ranks in (1, 3, 6, 16, 64):
+        recipe = settled(f"--recipe {path.stem}", ranks, path.parent)
+        assert abs(recipe.batch_size - max(keys["batch_size"], ranks * keys["min_rank_batch"])) <= ranks / 2
+        (tmp_path / "config.yaml").write_text(recipe.text())
+        resumed = settled(f"--recipe {path.stem} --output {tmp_path} --resume", 1, path.parent)
+        assert resumed.text() == recipe.text()
+
+
+@pytest.mark.parametrize("typed", ["--batch-size 2000", "--set batch_size=2000"])
+def test_a_typed_batch_is_never_changed(typed):
+    assert "not divisible by 3" in error_line(RecipeError, settled, f"--recipe mnist {typed}", 3)
+
+
+def test_a_batch_fits_the_users_micro_batches_and_a_small_training_set():
+    assert settled("--recipe fine-tune-resnet --epochs 3", 16).batch_size == 64
+    assert settled("--recipe mnist --set accumulate=4", 3).batch_size == 2004
+    assert settled("--recipe fine-tune-resnet --set min_rank_batch=16", 16, samples=100).batch_size == 96
+
+
+def test_a_built_in_recipe_resumes_a_run_that_lacks_its_new_options_by_any_path(tmp_path):
+    stored = settled("--recipe fine-tune-chat", 2, NLP)
+    del stored.data_options["equal_token_weights"]
+    (tmp_path / "config.yaml").write_text(stored.text())
+    path = NLP / "../recipes/fine-tune-chat.yaml"
+    for name in (path.stem, path, shutil.copy(path, tmp_path)):
+        assert settled(f"--recipe {name} --output {tmp_path} --resume auto", 2, NLP).text() == stored.text()
+
+
+def test_a_newer_format_is_refused_and_not_taken_for_damage(tmp_path):
+    newer = json.dumps({"format": FORMAT + 1, "unknown": 1})
+    (saved := checkpoint.folder_of(tmp_path, 5)).mkdir()
+    for path in (tmp_path / "config.yaml", saved / checkpoint.MANIFEST):
+        path.write_text(newer)
+    assert f"format {FORMAT + 1}" in error_line(RecipeError, settled, f"--output {tmp_path} --resume", 1)
+    assert f"format {FORMAT + 1}" in error_line(DataError, checkpoint.newest, tmp_path, print)
+
+
+def test_batch_norm_gets_eight_samples_or_is_frozen_or_warns():
+    model = torch.nn.Sequential(torch.nn.BatchNorm1d(1))
+    recipe = settled("--recipe mnist --batch-size 32 --set accumulate=2", 2)
+    assert batch_norm.remark(model, recipe, 2) is None and "--batch-size 64" in batch_norm.remark(model, recipe, 4)
+    batch_norm.freeze(model)
+    model.train()(torch.tensor([[1.0], [2.0]])).sum().backward()
+    assert model[0].running_mean == 0 and model[0].weight.grad == pytest.approx(3, rel=1e-4)
+    assert batch_norm.remark(model, recipe, 4) is None
+
+
+@pytest.mark.parametrize(("ranks", "pretrained", "is_frozen"), [(2, True, False), (16, True, True), (16, False, False)])
+def test_few_photos_on_a_rank_freeze_pretrained_statistics_for_the_whole_run(tmp_path, ranks, pretrained, is_frozen):
+    recipe = settled("--recipe fine-tune-photos", ranks)
+    batch_norm.settle(recipe, SimpleNamespace(pretrained=pretrained), ranks)
+    (tmp_path / "config.yaml").write_text(recipe.text())
+    assert settled(f"--recipe fine-tune-photos --output {tmp_path} --resume", 4).freeze_batch_norm is is_frozen
+
+
+@pytest.mark.parametrize("options", ["--set decay=cosine", "--set decay=constant", "--warmup 9", "--diagnostics"])
+def test_the_default_recipe_takes_the_options_of_the_papers(options):
+    default, papers = (settled(f"--recipe {name} {options}", 5) for name in ("mnist-default", "mnist"))
+    different = {key for key, value in default if value != getattr(papers, key)}
+    assert different <= {"lr", "topology", "decay", "decay_epochs", "decay_gamma"} and not papers.decay_epochs
+
+
+@pytest.mark.slow
+def test_the_default_recipe_learns_mnist(loaded_python):
+    lines = run([loaded_python, str(find_program("default_recipe.py")), "1,16", "2"], HUNG, 0).stdout.splitlines()
+    errors = [float(line.split()[-1]) for line in lines]
+    ssgd, dpsgd = errors[:2], errors[2:]
+    assert [error <= 3.5 for error in dpsgd] == [True, True], lines
+    assert all(error < 10 for error in ssgd), "SSGD ends at 3 to 5 % (results/recipes.md), unless it collapses"
