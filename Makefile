@@ -51,7 +51,7 @@ help:
 	@echo "make test-torch TORCH=2.4.0   the library's tests with this PyTorch (default: the newest), in .venv-torch"
 	@echo "make test-nccl   build Horovod with NCCL in build/horovod-nccl, and train with it on simulated GPUs"
 	@echo "make soak   only what make test leaves out: slow tests, and the long forms of others"
-	@echo "make lint   ruff, mypy and import-linter"
+	@echo "make lint   ruff and its formatter, mypy and import-linter"
 	@echo "make docs   build the site in build/site; a broken link is an error"
 	@echo "make samples COMMIT=HEAD   let a commit write the small runs and states that make test resumes"
 	@echo "make dist   build and check the sdist and the wheel, in dist/"
@@ -94,6 +94,7 @@ test: env lint
 quick: WORKERS = 2
 quick: env
 	$(IN_VENV) ruff check .
+	$(IN_VENV) ruff format --check .
 	$(PYTEST) --quick --durations=10 $(addprefix tests/,$(QUICK))
 
 check: lint
@@ -118,6 +119,7 @@ soak: env
 
 lint: env
 	$(IN_VENV) ruff check .
+	$(IN_VENV) ruff format --check .
 	$(IN_VENV) mypy
 	$(IN_VENV) lint-imports
 

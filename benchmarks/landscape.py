@@ -80,7 +80,8 @@ def _progress(line: str) -> None:
 def _options(args: argparse.Namespace) -> Options:
     """Return the options of the picture. Raises UserError for a number that is out of range."""
     for option in dataclasses.fields(Options):
-        value, least = getattr(args, option.name), option.metadata["least"]
+        value = getattr(args, option.name)
+        least = option.metadata["least"]
         if least is not None and value < least:
             raise UserError(f"--{option.name.replace('_', '-')} {value}: it must be at least {least}")
         if least is None and value is not None and not 0 < value < math.inf:

@@ -34,7 +34,8 @@ from horovod_dpsgd.training.config import recipe_file
 
 RECIPES = Path(__file__).resolve().parent
 STEPS = 5  # timed steps
-POINTS, REPORT = "costs.jsonl", "costs.md"
+POINTS = "costs.jsonl"
+REPORT = "costs.md"
 
 
 @dataclass(frozen=True)
@@ -124,7 +125,9 @@ def report(measured: Points) -> str:
     """Return the table, with a row for each network."""
     rows = []
     for point in measured.points:
-        net, batch, seconds = BY_LABEL[point["network"]], point["batch"], point["seconds"]
+        net = BY_LABEL[point["network"]]
+        batch = point["batch"]
+        seconds = point["seconds"]
         step = float(np.median(seconds))
         rows.append(
             [

@@ -68,9 +68,11 @@ def _check(experiment: Experiment, arguments: argparse.Namespace) -> None:
 
 def _reproduce(name: str, experiment: Experiment, arguments: argparse.Namespace) -> None:
     suffix = "" if arguments.scale == "cpu" else "-paper"
-    folder, results = experiment.runs + suffix, (experiment.results or experiment.runs) + suffix
+    folder = experiment.runs + suffix
+    results = (experiment.results or experiment.runs) + suffix
     if arguments.demo:
-        folder, jobs = f"{name}-demo", list(experiment.demo)
+        folder = f"{name}-demo"
+        jobs = list(experiment.demo)
     else:
         jobs = experiment.jobs(arguments.scale, range(arguments.seeds or SEEDS))
     workspace = _workspace(folder, arguments)

@@ -49,7 +49,8 @@ if not args.plain:
 scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, max_lr=0.05, total_steps=EPOCHS * len(loader))
 
 parts = {"optimizer": optimizer, "scheduler": scheduler, "network": network}
-checkpoint, epochs_done = args.folder / "checkpoint.pt", 0
+checkpoint = args.folder / "checkpoint.pt"
+epochs_done = 0
 args.folder.mkdir(parents=True, exist_ok=True)
 if checkpoint.exists():
     saved = torch.load(checkpoint, map_location=device)

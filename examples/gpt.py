@@ -15,13 +15,16 @@ from torch import nn
 
 import horovod_dpsgd as dpsgd
 
-CONTEXT, WIDTH, BATCH = 32, 64, 16
+CONTEXT = 32
+WIDTH = 64
+BATCH = 16
 
 
 class GPT(nn.Module):
     def __init__(self):
         super().__init__()
-        self.tokens, self.positions = nn.Embedding(256, WIDTH), nn.Embedding(CONTEXT, WIDTH)
+        self.tokens = nn.Embedding(256, WIDTH)
+        self.positions = nn.Embedding(CONTEXT, WIDTH)
         options = {"dropout": 0.0, "batch_first": True, "norm_first": True}
         self.blocks = nn.ModuleList(nn.TransformerEncoderLayer(WIDTH, 4, 4 * WIDTH, **options) for _ in range(2))
         self.head = nn.Sequential(nn.LayerNorm(WIDTH), nn.Linear(WIDTH, 256))
@@ -37,12 +40,14 @@ def read(path):
     """Return a function that makes an endless stream of this rank's training batches, and the validation rows."""
     rows = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8).unfold(0, CONTEXT + 1, CONTEXT)
     held_out = min(512, len(rows) // 10)
-    validation, training = rows[:held_out], rows[held_out:]
+    validation = rows[:held_out]
+    training = rows[held_out:]
 
     def stream(skipped_batches):
         generator = torch.Generator().manual_seed(0)
         order = chain.from_iterable(torch.randperm(len(training), generator=generator).tolist() for _ in count())
-        rank, world_size = dpsgd.rank(), dpsgd.size()  # 1: the rank in the whole job
+        rank = dpsgd.rank()  # 1: the rank in the whole job
+        world_size = dpsgd.size()
         own = islice(order, skipped_batches * BATCH * world_size + rank, None, world_size)
         while True:
             yield training[list(islice(own, BATCH))]
@@ -73,7 +78,8 @@ if __name__ == "__main__":
     args = parser.parse_args()
     stream, validation = read(args.text)
     torch.manual_seed(0)
-    model, best = GPT(), args.folder / "best.pt"
+    model = GPT()
+    best = args.folder / "best.pt"
     optimizer = dpsgd.DecentralizedOptimizer(  # 2: one wrapper for both optimizers
         muon_and_adamw(model), model, rescale_updates=True, asynchronous=True, compression="auto"
     )

@@ -1,7 +1,7 @@
 """A task of your own: fit a noisy curve by squared error. The script has all options of the training programs.
 
-    mpirun -np 2 python examples/regression.py --output runs/curve
-    horovod-dpsgd evaluate runs/curve --task examples/regression.py:Curve
+mpirun -np 2 python examples/regression.py --output runs/curve
+horovod-dpsgd evaluate runs/curve --task examples/regression.py:Curve
 """
 
 import math

@@ -21,7 +21,9 @@ from torch.distributed.fsdp import fully_shard
 
 import horovod_dpsgd as dpsgd  # 1
 
-LETTERS, LENGTH, STEPS = 10, 4, 100
+LETTERS = 10
+LENGTH = 4
+STEPS = 100
 
 device = "cuda" if torch.cuda.is_available() else "cpu"
 if device == "cuda":
@@ -35,7 +37,8 @@ mesh = init_device_mesh(device, (replicas, dist.get_world_size() // replicas), m
 class Sorter(nn.Module):
     def __init__(self, width: int = 32) -> None:
         super().__init__()
-        self.letters, self.places = nn.Embedding(LETTERS, width), nn.Parameter(torch.randn(LENGTH, width))
+        self.letters = nn.Embedding(LETTERS, width)
+        self.places = nn.Parameter(torch.randn(LENGTH, width))
         layer = nn.TransformerEncoderLayer(width, 4, 4 * width, dropout=0, batch_first=True)
         self.blocks = nn.TransformerEncoder(layer, 2)
         self.head = nn.Linear(width, LETTERS)
@@ -55,7 +58,8 @@ optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, mesh=mesh["replicate"
 
 def loss_and_accuracy(count: int, seed: int) -> tuple[torch.Tensor, torch.Tensor]:
     words = torch.randint(LETTERS, (count, LENGTH), generator=torch.Generator().manual_seed(seed)).to(device)
-    scores, targets = model(words).flatten(0, 1), words.sort(1).values.flatten()
+    scores = model(words).flatten(0, 1)
+    targets = words.sort(1).values.flatten()
     return nn.functional.cross_entropy(scores, targets), (scores.argmax(1) == targets).float().mean()
 
 

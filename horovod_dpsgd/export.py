@@ -46,7 +46,8 @@ def main() -> None:
 def _export(saved: SavedModel, output: Path, strips_prefix: bool) -> None:
     if not (output.suffix or saved.run):
         raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
-    weights, left_out = saved.weights, saved.left_out
+    weights = saved.weights
+    left_out = saved.left_out
     if strips_prefix:
         weights = {key.replace("_orig_mod.", ""): tensor for key, tensor in weights.items()}
         left_out = {key.replace("_orig_mod.", ""): value for key, value in left_out.items()}

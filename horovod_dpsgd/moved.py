@@ -182,7 +182,8 @@ def _import_privately(name: str) -> ModuleType:
 
     package = Path(__file__).parent  # ours are inside it after an installation (setup.py), and beside it in a clone
     home = str(package / "programs" if (package / "programs").is_dir() else package.parent)
-    is_taken, theirs = find_spec("benchmarks"), take_modules()
+    is_taken = find_spec("benchmarks")
+    theirs = take_modules()
     sys.modules.update(_private_modules)
     sys.path.insert(0, home)
     try:

@@ -30,7 +30,10 @@ from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.system import launching
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
 
-INTERRUPTED, NOT_STARTED, LOST = 143, 127, 1  # statuses
+# Statuses
+INTERRUPTED = 143
+NOT_STARTED = 127
+LOST = 1
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 CHECK_SECONDS = 20.0
 
@@ -73,7 +76,8 @@ class Launcher:
 
 def main() -> int:
     args, command = _arguments()
-    launcher, has_run = Launcher(), False
+    launcher = Launcher()
+    has_run = False
     for restarts in range(args.max_restarts + 1):
         hosts = [(host, slots) for host, slots in args.hosts.items() if _is_reachable(host, args.check)]
         filled = fill(command, hosts, args.sizes) if args.hosts else command

@@ -235,7 +235,8 @@ class Hierarchical(Topology):
 
     def _weight(self, node: int, other: int) -> float:
         """Return T_t[j,k] for learners j and k on two nodes that average."""
-        a, b = self.node_of.count(node), self.node_of.count(other)
+        a = self.node_of.count(node)
+        b = self.node_of.count(other)
         return min(a, b) / (2 * a * b)
 
     def _row(self, node: int, other: int | None) -> dict[int, float]:
@@ -277,9 +278,11 @@ class Lazy(Topology):
         if not callable(strength) and not 0 < strength <= 1:
             raise ValueError(f"the mixing strength must be above 0, and 1 at most, not {strength}")
         super().__init__(graph.size, graph.seed)
-        self.name, self.summed = graph.name, graph.summed
+        self.name = graph.name
+        self.summed = graph.summed
         self.local_steps = local_steps
-        self._graph, self._strength = graph, strength
+        self._graph = graph
+        self._strength = strength
 
     @property
     def graph(self) -> Topology:
@@ -300,7 +303,8 @@ class Lazy(Topology):
         exchange = self.exchange(step)
         if exchange is None:
             return {rank: 1.0}
-        row, strength = self._graph.row(exchange, rank), self.strength(step)
+        row = self._graph.row(exchange, rank)
+        strength = self.strength(step)
         return row if strength == 1 else {k: (k == rank) * (1 - strength) + strength * row[k] for k in row}
 
     def partner(self, step: int, rank: int) -> int | None:
@@ -325,7 +329,9 @@ class Present(Topology):
 
     def __init__(self, graph: Topology) -> None:
         super().__init__(graph.size, graph.seed)
-        self.name, self.summed, self._kind = graph.name, graph.summed, type(graph)
+        self.name = graph.name
+        self.summed = graph.summed
+        self._kind = type(graph)
         self.places = list(range(graph.size))
 
     @property

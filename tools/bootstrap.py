@@ -32,7 +32,8 @@ from torch_build import Build
 
 ROOT = Path(__file__).resolve().parent.parent
 VENV = ROOT / ".venv"
-STAMPS, LOGS = VENV / "steps", VENV / "logs"
+STAMPS = VENV / "steps"
+LOGS = VENV / "logs"
 PYTHON = VENV / "bin" / "python"
 MPICH = VENV / "mpich"
 WHEELS = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "horovod_dpsgd" / "wheels"

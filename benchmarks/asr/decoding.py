@@ -53,7 +53,8 @@ def phone_loop(transition_counts: np.ndarray) -> np.ndarray:
     """
     states = np.arange(PHONE_STATES)
     inner = states[states % POSITIONS < POSITIONS - 1]
-    first, last = slice(0, None, POSITIONS), slice(POSITIONS - 1, None, POSITIONS)
+    first = slice(0, None, POSITIONS)
+    last = slice(POSITIONS - 1, None, POSITIONS)
     stay = (transition_counts.diagonal() + 1) / (transition_counts.sum(1) + 2)
     pairs = transition_counts[last, first] + 1
     bigram = pairs / pairs.sum(1, keepdims=True)
@@ -70,7 +71,8 @@ def viterbi(emissions: np.ndarray, transitions: np.ndarray) -> np.ndarray:
 
     It may begin and end in any state, because a recording may be cut within a phone.
     """
-    incoming, states = np.ascontiguousarray(transitions.T), np.arange(len(transitions))
+    incoming = np.ascontiguousarray(transitions.T)
+    states = np.arange(len(transitions))
     predecessors = np.zeros(emissions.shape, np.int16)
     best = emissions[0]
     for time in range(1, len(emissions)):

@@ -58,7 +58,8 @@ def loading_code(dimensions: dict[str, Any], unroll: int, targets: Targets | Non
 
 
 def _inputs_and_outputs(targets: Targets) -> list[str]:
-    streams, made_by = targets.manifest.streams, targets.manifest.made_by
+    streams = targets.manifest.streams
+    made_by = targets.manifest.made_by
     lines = [
         f"# A frame joins these features: {', '.join(f'{name} ({size})' for name, size in streams.items())}.",
         f"# {COUNTS} has the number of training frames of each output, for the priors of a hybrid decoder.",

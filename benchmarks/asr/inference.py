@@ -84,8 +84,11 @@ class SpeechModel(TrainedModel):
 
     def _phone_errors(self, prepared: Prepared, name: str, learners: Learners) -> dict[str, float]:
         """Decode every utterance of a part, and compare with the phones of its alignment. Collective."""
-        part, phone_states = getattr(prepared, name), phone_states_of_senones()[prepared.senones()]
-        recognizer, errors, phones = self._make_recognizer(), 0, 0
+        part = getattr(prepared, name)
+        phone_states = phone_states_of_senones()[prepared.senones()]
+        recognizer = self._make_recognizer()
+        errors = 0
+        phones = 0
         shard = (part.utterances(rows, learners.rank, learners.size) for rows in (part.frames, part.states))
         with progress(learners, len(part.lengths), "utterance") as advance:
             for frames, states in zip(*shard, strict=True):

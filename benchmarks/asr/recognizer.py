@@ -19,7 +19,8 @@ class PhoneRecognizer:
     """A hybrid recognizer. model: in evaluation mode; transition_counts: from `decoding.count_transitions`."""
 
     def __init__(self, model: nn.Module, targets: Targets, transition_counts: np.ndarray) -> None:
-        self._model, self._settings = model, targets.manifest.made_by
+        self._model = model
+        self._settings = targets.manifest.made_by
         of_outputs = np.arange(PHONE_STATES) if targets.are_phone_states else phone_states_of_senones()[targets.senones]
         self._phone_states = torch.from_numpy(of_outputs)
         self._counts = merge_counts(targets.counts, of_outputs, PHONE_STATES)

@@ -25,7 +25,9 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
 EVALUATION_LOGITS = {"cpu": 2**23, "cuda": 2**27}  # in a held-out batch: 32 MB, 512 MB
-SYNTHETIC_INPUT, SYNTHETIC_STATES = 120, 5_000  # unless the recipe sets them
+# unless the recipe sets them
+SYNTHETIC_INPUT = 120
+SYNTHETIC_STATES = 5_000
 SYNTHETIC_SAMPLES = {"swb300": 4_000_000, "swb2000": 30_000_000}  # Section 4.2; other tasks have 50,000
 HOURS = {"swb300": 300, "swb2000": 2000}  # Section 4.2
 SYNTHETIC_HELDOUT = 200
@@ -97,9 +99,11 @@ class SpeechTask(Task):
         self.samples = len(self.train)
         remark = say if may_fetch else lambda _line: None
         if "unbounded_evaluations" not in recipe.legacy:
-            limit, heldout = self.options.interim_samples, len(self.chosen_heldout)
+            limit = self.options.interim_samples
+            heldout = len(self.chosen_heldout)
             self.interim_samples = interim.size(recipe, limit, heldout, "sub-sequences", remark)
-        self.record, self.heldout_has_changed = DataRecord.load(recipe.stored_run), False
+        self.record = DataRecord.load(recipe.stored_run)
+        self.heldout_has_changed = False
         if self.record and self.prepared and self.record.heldout.digests.size:
             self.heldout_has_changed = not np.array_equal(self.record.heldout.digests, self.prepared.digests("heldout"))
         if self.heldout_has_changed:
@@ -131,7 +135,8 @@ class SpeechTask(Task):
         folder = self.recipe.data_dir / self.recipe.task  # if the folder holds several data sets
         self.prepared = prepared = Prepared(folder if folder.is_dir() else self.recipe.data_dir, split)
         manifest = prepared.manifest
-        hours, expected = manifest.parts["train"].hours, HOURS.get(self.recipe.task, 0)
+        hours = manifest.parts["train"].hours
+        expected = HOURS.get(self.recipe.task, 0)
         if hours < expected / 2 and not self.targets:  # so that results on other speech are not reported under its name
             raise DataError(
                 f"{prepared.folder} has {hours:.3g} hours to train on, but {self.recipe.task} has {expected}: is it "
@@ -142,7 +147,8 @@ class SpeechTask(Task):
         if self.options.frequency_mask and not manifest.is_from_audio:
             raise RecipeError("the mel bins of Kaldi's features are unknown: --set data_options.frequency_mask=0")
         self._choose_model(input=manifest.dimension, states=used)
-        features, states = self.dimensions.input, self.classes
+        features = self.dimensions.input
+        states = self.classes
         if features != manifest.dimension:
             streams = ", ".join(f"{name} {dimension}" for name, dimension in manifest.streams.items())
             raise RecipeError(f"model_options.input: {features}, but the data have {manifest.dimension} ({streams})")
@@ -157,7 +163,8 @@ class SpeechTask(Task):
             self.groups = ("speech",)
         kind = self.options.targets.replace("-", " ")
         self.data = f"{manifest.data}, {len(train):,} x {self.options.unroll} frames, {used:,} {kind}"
-        self.train, self.heldout = train, heldout
+        self.train = train
+        self.heldout = heldout
         self._choose_heldout()
         evaluated = merge_counts(heldout.counts(self.chosen_heldout, len(self._outputs)), self._outputs, used)
         if not evaluated.any():
@@ -205,10 +212,12 @@ class SpeechTask(Task):
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         batch = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.unroll * self.classes))
         if part == "train":
-            source, chosen = self.train, np.arange(self.samples)
+            source = self.train
+            chosen = np.arange(self.samples)
             batch = min(batch, self.recipe.samples_at_once(shards))  # for gradients, which need more memory
         else:
-            source, chosen = self.heldout, self.chosen_heldout
+            source = self.heldout
+            chosen = self.chosen_heldout
         if part == "interim":
             chosen = chosen[interim.evenly_spread(self.interim_samples, len(chosen))]
         local = chosen[shard::shards]
@@ -231,11 +240,14 @@ class SpeechTask(Task):
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
         frames, states = batch
-        logits, states = model(frames).float().flatten(0, 1), states.flatten()
+        logits = model(frames).float().flatten(0, 1)
+        states = states.flatten()
         losses = F.cross_entropy(logits, states, reduction="none")
         wrong = logits.argmax(1) != states
         known = states != UNKNOWN
-        losses, wrong, states = losses[known], wrong[known], states[known]
+        losses = losses[known]
+        wrong = wrong[known]
+        states = states[known]
         everything = Score(float(losses.double().sum()), float(wrong.sum()), len(states))
         if self.silence is None:
             return everything
@@ -261,7 +273,8 @@ class SpeechTask(Task):
 
 def mask_frequencies(frames: Tensor, widest: int) -> Tensor:
     """Set two random bands of each sequence [B, T, 3 * mel bins] to 0, the mean, in the energies and in both deltas."""
-    mels, device = frames.shape[2] // 3, frames.device
+    mels = frames.shape[2] // 3
+    device = frames.device
     widths = torch.randint(widest + 1, (len(frames), 2, 1), device=device)
     firsts = (torch.rand(widths.shape, device=device) * (mels + 1 - widths)).long()
     bins = torch.arange(frames.shape[2], device=device) % mels

@@ -31,7 +31,8 @@ class Targets:
     @classmethod
     def of(cls, prepared: Prepared, phone_states: bool) -> Targets:
         """Return the targets for training on these data: their tied states, or the phone states of those."""
-        manifest, counts = prepared.manifest, prepared.counts("train")
+        manifest = prepared.manifest
+        counts = prepared.counts("train")
         if not phone_states:
             return cls(manifest, counts, prepared.senones() if manifest.is_from_audio else None)
         if not manifest.is_from_audio:
@@ -65,15 +66,18 @@ class Targets:
 
         Each folder numbers the senones that occur in it, so the same number may mean another senone.
         """
-        theirs, ours = prepared.manifest.describe_features(), self.manifest.describe_features()
+        theirs = prepared.manifest.describe_features()
+        ours = self.manifest.describe_features()
         if theirs != ours:
             raise DataError(f"{prepared.folder} was prepared from {theirs}, but the run's data from {ours}")
         if self.are_phone_states:
             return phone_states_of_senones()[prepared.senones()]
         if self.senones is None:
-            known, wanted = np.arange(len(self.counts)), np.arange(prepared.manifest.states)
+            known = np.arange(len(self.counts))
+            wanted = np.arange(prepared.manifest.states)
         else:
-            known, wanted = self.senones, prepared.senones()
+            known = self.senones
+            wanted = prepared.senones()
         return np.where(np.isin(wanted, known), np.searchsorted(known, wanted), UNKNOWN)
 
 

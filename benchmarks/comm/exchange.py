@@ -33,7 +33,8 @@ from horovod_dpsgd.job.learners import Learners
 SIZES = "1KB,4KB,16KB,64KB,256KB,1MB,4MB,16MB,44MB,64MB,256MB,512MB"  # 44 MB: the weights of a ResNet-18
 BYTES_PER_ROUND = 2**27  # so that small buffers are averaged several times per round
 MAX_CALLS = 50
-COPIES, SHARED_COPIES = 10, 3  # of the weights, for all methods together, and how many of them are in shared memory
+COPIES = 10  # of the weights, for all methods together
+SHARED_COPIES = 3  # how many of them are in shared memory
 
 
 def main() -> None:

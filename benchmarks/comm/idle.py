@@ -24,7 +24,11 @@ from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.system import processes, tcp
 from horovod_dpsgd.terminal.command_line import OneLineParser
 
-NBYTES, LATENCY_MS, PAUSE_SECONDS, WARM_UP, SWAPS = 256_000, 100, 2, 10, 5
+NBYTES = 256_000
+LATENCY_MS = 100
+PAUSE_SECONDS = 2
+WARM_UP = 10
+SWAPS = 5
 
 
 def main() -> None:
@@ -41,7 +45,8 @@ def main() -> None:
 
 
 def measure() -> None:
-    learners, parameters = connect(), FlatParameters(torch.nn.ParameterList([torch.rand(NBYTES // 4)]))
+    learners = connect()
+    parameters = FlatParameters(torch.nn.ParameterList([torch.rand(NBYTES // 4)]))
     exchange = gossip.create(learners, parameters, topology.create("matching", 2))
     for _ in range(WARM_UP):
         exchange.mix()

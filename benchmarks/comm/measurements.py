@@ -9,9 +9,15 @@ from benchmarks.measurements.harness.mpi import mpirun, mpirun_on
 from benchmarks.measurements.harness.output import REPOSITORY, Lines
 from benchmarks.measurements.two_hosts import netns
 
-EXCHANGE, STEP, TRANSPORTS, NETWORK = "exchange.py", "step_overhead.py", "transports.py", "network.py"
-ALGOS, PEER = "floor,dpsgd,script,dpsgd-gloo,ssgd-gloo,ssgd", "decent-dp"
-FAST_LINK, SLOW_LINK, NO_LIMIT = "1gbit", "100mbit", "-"  # between emulated hosts, as for `tc`
+EXCHANGE = "exchange.py"
+STEP = "step_overhead.py"
+TRANSPORTS = "transports.py"
+NETWORK = "network.py"
+ALGOS = "floor,dpsgd,script,dpsgd-gloo,ssgd-gloo,ssgd"
+PEER = "decent-dp"
+FAST_LINK = "1gbit"  # between emulated hosts, as for `tc`
+SLOW_LINK = "100mbit"
+NO_LIMIT = "-"
 FEW_SIZES = ("--sizes", "1KB,1MB", "--turns", "3", "--budget", "5")
 SMALL_STEPS = ("--model", "squeezenet1_1", "--batch-size", "2", "--image-size", "64", "--num-iters", "3")
 NETWORKS = {  # the link, and the options

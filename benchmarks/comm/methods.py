@@ -18,8 +18,11 @@ from horovod_dpsgd.parameters import FlatParameters
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-FLOOR, GOSSIP, HOROVOD = "floor: torch.lerp in private memory", "gossip exchange", "Horovod all-reduce"
-GET, SEND = "MPI Get, then average, then publish", "MPI Isend + Irecv, then average"
+FLOOR = "floor: torch.lerp in private memory"
+GOSSIP = "gossip exchange"
+HOROVOD = "Horovod all-reduce"
+GET = "MPI Get, then average, then publish"
+SEND = "MPI Isend + Irecv, then average"
 MPI_ALL_REDUCE = "MPI Iallreduce, then divide"
 
 
@@ -43,13 +46,16 @@ class OtherMethods:
     def __init__(self, learners: Learners, numel: int) -> None:
         from mpi4py import MPI
 
-        self.learners, self.world, self.back_off = learners, learners.world, measure.crowded(learners)
+        self.learners = learners
+        self.world = learners.world
+        self.back_off = measure.crowded(learners)
         self.own, self.other, self.mixed = (torch.randn(numel) for _ in range(3))  # every page has been touched
         matching = topology.create("matching", learners.size, seed=1)
         self._partners = (matching.partners(step, learners.rank) for step in count())  # one, or none
         self._window = MPI.Win.Allocate(self.own.nbytes, 1, comm=self.world)
         self._published = torch.frombuffer(self._window.tomemory(), dtype=torch.float32).copy_(self.own)
-        self._shared, self._in_place = MPI.LOCK_SHARED, MPI.IN_PLACE
+        self._shared = MPI.LOCK_SHARED
+        self._in_place = MPI.IN_PLACE
 
     def floor(self) -> None:
         """The lower bound of any exchange: read two buffers and write a third, all in private memory."""

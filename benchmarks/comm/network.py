@@ -80,7 +80,8 @@ def _round(exchange: gossip.Exchange, args: argparse.Namespace) -> dict[str, flo
 
 def _take_steps(exchange: gossip.Exchange, swaps: int, milliseconds: float) -> int:
     """Take steps until learner 0 has swapped so many times with other hosts; return the number of steps."""
-    first, node_of = exchange.step, exchange.learners.node_of
+    first = exchange.step
+    node_of = exchange.learners.node_of
     while swaps:
         swaps -= any(node_of[k] != node_of[0] for k in exchange.topology.partners(exchange.step, 0))
         exchange.publish()

@@ -79,7 +79,8 @@ def _run(job: Job, folder: Path, quick: bool, again: bool) -> bool:
     if done_before and not again:
         print(f"{job.name}: done before", flush=True)
         return True
-    file, partial = folder / f"{job.name}.jsonl", folder / f"{job.name}.partial"
+    file = folder / f"{job.name}.jsonl"
+    partial = folder / f"{job.name}.partial"
     partial.unlink(missing_ok=True)
     status = 0
     if (reason := _why_impossible(job, folder)) is None:

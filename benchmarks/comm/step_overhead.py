@@ -48,7 +48,9 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.terminal.command_line import count, count_from_zero
 
 COMPARED = ("floor", "dpsgd", "adpsgd", "ssgd")
-SCRIPT, RESCALED = "script", "script-rescaled"  # DPSGD with DecentralizedOptimizer
+# DPSGD with DecentralizedOptimizer
+SCRIPT = "script"
+RESCALED = "script-rescaled"
 WITHOUT_MPI = {"dpsgd-gloo": "dpsgd", "ssgd-gloo": "ssgd"}
 PEER = "decent-dp"
 OTHERS = {"ddp": DDPSteps, PEER: PeerSteps}  # without this library
@@ -88,7 +90,8 @@ def _synthetic_benchmark(args: argparse.Namespace, workload: Workload, learners:
             step()
         speeds.append(workload.samples * args.num_batches_per_iter / (time.perf_counter() - start))
         output.say(f"Iter #{number}: {speeds[-1]:.1f} {workload.unit}/sec per CPU")
-    mean, spread = float(np.mean(speeds)), 1.96 * float(np.std(speeds))
+    mean = float(np.mean(speeds))
+    spread = 1.96 * float(np.std(speeds))
     output.say(f"{workload.unit.capitalize()}/sec per CPU: {mean:.1f} +-{spread:.1f}")
     size = learners.size
     output.say(f"Total {workload.unit}/sec on {size} CPU(s): {size * mean:.1f} +-{size * spread:.1f}")
@@ -133,7 +136,8 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
         beside = times["local"]
         local_alone = float(np.median(np.concatenate([rounds["local"].slowest for rounds in alone or [times]])))
         for algo, each in steps.items():
-            by, exposed = _exchange_of(algo, args), learners.mean_of(np.median(each.exposed)) if each.exposed else None
+            by = _exchange_of(algo, args)
+            exposed = learners.mean_of(np.median(each.exposed)) if each.exposed else None
             row = dict(
                 algo=algo, **by, model=args.model, batch=workload.samples, image_size=args.image_size,
                 learners=learners.size, nodes=learners.nodes, **times[algo].row(beside), exposed=exposed,
@@ -188,7 +192,8 @@ def _exchange_of(algo: str, args: argparse.Namespace) -> dict[str, Any]:
 
 
 def _arguments() -> argparse.Namespace:
-    parser, default = shared_options.parser(__doc__, rounds=None), " (default: %(default)s)"
+    parser = shared_options.parser(__doc__, rounds=None)
+    default = " (default: %(default)s)"
     add = parser.add_argument
     add("--model", type=shared_options.model, default="resnet50", help=models.CHOICES + default)
     add("--batch-size", type=count, default=32, help="batch size per learner" + default)

@@ -22,12 +22,14 @@ def evaluate(
     """Score this rank's `batches` of logits [B, K] and labels [B], which together have `samples`. Collective."""
     size = len(classes)
     has_matrix = size <= MAX_CONFUSION_CLASSES
-    loss, by_class = torch.zeros(1, dtype=torch.float64), torch.zeros(size, 4, dtype=torch.float64)
+    loss = torch.zeros(1, dtype=torch.float64)
+    by_class = torch.zeros(size, 4, dtype=torch.float64)
     confusion = torch.zeros((size, size) if has_matrix else 1, dtype=torch.int64)
     with progress(learners, samples) as advance:
         for logits, labels in batches:
             loss += Score.of(logits, labels).loss  # rounded as in training, unlike the sum over the classes
-            predicted, ones = logits.argmax(1), torch.ones_like(labels)
+            predicted = logits.argmax(1)
+            ones = torch.ones_like(labels)
             misses_top = (logits.topk(min(TOP, size)).indices != labels[:, None]).all(1)
             columns = ones, F.cross_entropy(logits.float(), labels, reduction="none"), predicted != labels, misses_top
             by_class.index_add_(0, labels.cpu(), torch.stack(columns, 1).cpu().double())
@@ -42,7 +44,8 @@ def evaluate(
         name: {"samples": int(row[0]), "loss": float(row[1] / row[0]), "error_percent": float(100 * row[2] / row[0])}
         for name, row in zip(classes, by_class, strict=True)
     }
-    error, top_error = 100 * errors / count, 100 * top_errors / count
+    error = 100 * errors / count
+    top_error = 100 * top_errors / count
     figures = {"samples": int(count), "loss": float(loss) / count, "error_percent": error}
     summary = f"top-1 {100 - error:.2f} %" + (f", top-5 {100 - top_error:.2f} %" if size > TOP else "")
     more = {"top5_error_percent": top_error, "groups": groups}

@@ -98,7 +98,8 @@ def _is_note(path: Path) -> bool:
 
 def _in_table(table: Path, columns: Columns, listing: Listing, request: Request) -> Iterator[Sample]:
     found = columns.of(table, listing)
-    column, scope = found["file"], listing.scope(table)
+    column = found["file"]
+    scope = listing.scope(table)
     split = "test" if "submission" in table.name.lower() else splits.named_in(table.name)
     searched = [split] if split else ["train", *splits.HELD_OUT]  # each may have a file 1.jpg
     if is_packed := tables.holds_files(table, column):

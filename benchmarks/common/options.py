@@ -40,7 +40,8 @@ def _line(key: str, kind: type[Options], problem: Any) -> str:
     place = ".".join(map(str, (key, *problem["loc"])))
     if problem["type"] == "extra_forbidden":
         return f"{place}: unknown; known are {', '.join(kind.model_fields) or 'none'}"
-    message, entry = problem["msg"].removeprefix("Value error, "), problem["input"]
+    message = problem["msg"].removeprefix("Value error, ")
+    entry = problem["input"]
     if problem["type"] == "string_type" and isinstance(entry, int | float):
         message += f": put quotes around it, as in --set '{place}=\"{entry}\"'"
     elif isinstance(entry, str | int | float):

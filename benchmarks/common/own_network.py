@@ -44,8 +44,10 @@ class OwnNetwork:
     """
 
     def __init__(self, recipe: Recipe, sizes: dict[str, int], sample: Tensor, output_shape: tuple[int, ...]) -> None:
-        self._code, self._device = load_code(recipe), recipe.device
-        self._inputs, self._output_shape = torch.stack([sample] * TRIAL_BATCH), [TRIAL_BATCH, *output_shape]
+        self._code = load_code(recipe)
+        self._device = recipe.device
+        self._inputs = torch.stack([sample] * TRIAL_BATCH)
+        self._output_shape = [TRIAL_BATCH, *output_shape]
         self._arguments = self._bind(sizes, recipe.model_options)
         if recipe.stored_run:
             self._warn_of_changes(recipe.stored_run / model_folder.FOLDER / SOURCES)

@@ -76,7 +76,10 @@ class TrainedModel:
     own_formats: tuple[str, ...] = ()
 
     def __init__(self, run: Path, recipe: Recipe, saved: SavedModel, factory: TaskFactory) -> None:
-        self.run, self.recipe, self.saved, self._factory = run, recipe, saved, factory
+        self.run = run
+        self.recipe = recipe
+        self.saved = saved
+        self._factory = factory
         self.files = run / model_folder.FOLDER
 
     @cached_property
@@ -85,7 +88,8 @@ class TrainedModel:
 
     def task_of_training(self, data_dir: Path | None, learners: Learners) -> Task:
         """Return the run's task. Raises DataError for other data, which may give other tokens or states. Collective."""
-        task, trained_on = self.make_task(learners, data_dir=data_dir), saved_model.data_fingerprint(self.run)
+        task = self.make_task(learners, data_dir=data_dir)
+        trained_on = saved_model.data_fingerprint(self.run)
         if trained_on and not task.continues(trained_on):
             raise DataError(
                 f"the run was trained on other data than {data_dir} holds now ({trained_on}, not {task.known_by()}): "
@@ -120,7 +124,8 @@ class TrainedModel:
 
     def evaluate_task(self, task: Task, learners: Learners, part: str = "heldout") -> Evaluation:
         """Score the model on a part of a task's data, as the training loop does. Collective."""
-        model, samples = self.loaded(task.make_model()), task.samples if part == "train" else task.heldout_samples
+        model = self.loaded(task.make_model())
+        samples = task.samples if part == "train" else task.heldout_samples
         with progress(learners, samples) as advance:
             figures = evaluate_together(model, task, learners, part, advance).figures(task)
         return Evaluation(describe_part(task, part), task.describe_heldout(figures), figures)
@@ -141,7 +146,8 @@ class TrainedModel:
 
     def sources(self) -> list[Path]:
         """Return the files and folders of the model and of its data, which no output may replace."""
-        data, tables = self.recipe.data_dir, self.recipe.data_options.get("manifests") or []
+        data = self.recipe.data_dir
+        tables = self.recipe.data_options.get("manifests") or []
         of_data = [data, *(data / table for table in tables)] if data else []
         return [self.files, Path(self.recipe.model.removeprefix("hf:")), *of_data]
 

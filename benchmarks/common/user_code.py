@@ -21,7 +21,8 @@ class UserCode:
 
     def __init__(self, place: str, option: str) -> None:
         file, _, self.name = place.rpartition(":")
-        self.file, self._title = Path(file).expanduser().absolute(), f"{option} {place}"
+        self.file = Path(file).expanduser().absolute()
+        self._title = f"{option} {place}"
 
     def load(self) -> Callable[..., Any]:
         """Execute the file, once in each process, and return what it defines. Raises RecipeError."""

@@ -77,7 +77,9 @@ class ImageTask(Task):
     heldout_files: ImageFiles | None = None
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
-        self.recipe, self.options, data_set = recipe, DataOptions.of(recipe), data_set_of(recipe)
+        self.recipe = recipe
+        self.options = DataOptions.of(recipe)
+        data_set = data_set_of(recipe)
         self.reported_as = "folder" if data_set is DATA_SETS["folder"] else ""
         self.channels, self.size = data_set.channels, self.options.image_size or data_set.size
         self.pretrained = recipe.model_options.get("pretrained", False)
@@ -98,7 +100,8 @@ class ImageTask(Task):
         frozen = self._choose_model()
         if may_fetch:
             self._log_what_is_trained(frozen)
-        mean, std = data_set.mean, data_set.std
+        mean = data_set.mean
+        std = data_set.std
         if has_known_weights:
             mean, std = models.statistics(recipe.model, self.channels)
         decoding = self.shorter_side, self.ranges, self.draft_side
@@ -135,7 +138,8 @@ class ImageTask(Task):
             log.warning("LoRA leaves %d layers frozen, such as %s: %s", len(frozen), frozen[0], reason)
 
     def _use_synthetic(self, data_set: DataSet) -> None:
-        self.classes, self.data = data_set.classes, f"synthetic {data_set.title}"
+        self.classes = data_set.classes
+        self.data = f"synthetic {data_set.title}"
         shape = self.channels, self.stored_size, self.stored_size
         self.train, self.heldout = (
             RandomImages(samples, self.classes, shape, self._augmentation(data_set), self.recipe.device)
@@ -184,7 +188,8 @@ class ImageTask(Task):
         from benchmarks.cv.loading.on_disk import OnDiskImages  # these import torchvision: two seconds
         from benchmarks.cv.loading.views import ReducedViews, Views
 
-        recipe, workers = self.recipe, self.options.workers
+        recipe = self.recipe
+        workers = self.options.workers
         views = (Views if "full_decoding" in recipe.legacy else ReducedViews)(center, self.options.min_crop, flips)
         # Asynchronous learners share a batch counter, so a slow one holds back the batches it prefetches
         ahead = 1 if ALGORITHMS[recipe.algo].asynchronous else 2

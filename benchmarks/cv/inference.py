@@ -68,7 +68,8 @@ class ImageClassifier(TrainedModel):
         return task
 
     def may_have_moved_to(self, data_dir: Path) -> bool:
-        is_likely, stored = super().may_have_moved_to(data_dir), self.recipe.data_dir
+        is_likely = super().may_have_moved_to(data_dir)
+        stored = self.recipe.data_dir
         if not stored or (data_dir.is_file() and data_dir.name != stored.name):
             return False
         if self._has_fixed_layout or (is_likely and not self.record):
@@ -89,7 +90,8 @@ class ImageClassifier(TrainedModel):
         return bool(self.record) or super().was_trained_on(task)
 
     def evaluate_split(self, data_dir: Path | None, name: str | None, learners: Learners) -> Evaluation:
-        data, split = data_dir or self.recipe.data_dir, name and splits.SPLITS.get(name.lower(), name)
+        data = data_dir or self.recipe.data_dir
+        split = name and splits.SPLITS.get(name.lower(), name)
         is_packed = data is None or (self._has_fixed_layout and _holds_packed_files(data))
         if data is None or is_packed or (self._has_fixed_layout and not data_dir and not (data / "train").is_dir()):
             if split not in (None, "train", "valid", "test"):
@@ -148,8 +150,10 @@ class ImageClassifier(TrainedModel):
         self, files: Iterator[tuple[Path, Tag]], skip: Callable[[str], None]
     ) -> Iterator[tuple[Tensor, list[Tag]]]:
         """Yield batches of logits, with the tags of their files. Threads decode the next batches meanwhile."""
-        view, device = self._preprocessing, self.recipe.device
-        model, channels_last = self._make_model(), not self.recipe.has_model_file  # a user's `view` may fail with it
+        view = self._preprocessing
+        device = self.recipe.device
+        model = self._make_model()
+        channels_last = not self.recipe.has_model_file  # a user's `view` may fail with it
         if channels_last:
             model = model.to(memory_format=torch.channels_last)
         size = max(1, EVALUATION_PIXELS[device] // view.size**2)
@@ -183,7 +187,8 @@ class ImageClassifier(TrainedModel):
         if (path := self.files / preprocessing.FILE).exists():
             return Preprocessing.read(path)
         # Without that file all follows from the recipe, but for the levels of deep images, which the loading code has
-        view, options = self._synthetic_task().export.preprocessing, self.recipe.data_options
+        view = self._synthetic_task().export.preprocessing
+        options = self.recipe.data_options
         if self.recipe.task in DATA_SETS and DATA_SETS[self.recipe.task].any_size:
             shorter_side = view.size if options.get("in_memory") else preprocessing.shorter_side(view.size)
             stored = STORED_RANGE.findall(model_folder.loading_code(self.run, single_file=True))

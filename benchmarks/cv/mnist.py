@@ -115,7 +115,8 @@ def _load_reduced(folder: Path) -> tuple[Split, Split]:
     """Load 5,000 digits: 500 rows of each class, sorted by class, label last. Every fifth row is held out."""
     ((name, sha256),) = REDUCED_SHA256.items()
     rows = np.loadtxt(read_verified(folder, name, sha256).decode().splitlines(), np.uint8, delimiter=",")
-    images, labels = torch.from_numpy(rows[:, :-1].reshape(-1, 28, 28)), torch.from_numpy(rows[:, -1]).long()
+    images = torch.from_numpy(rows[:, :-1].reshape(-1, 28, 28))
+    labels = torch.from_numpy(rows[:, -1]).long()
     heldout = torch.arange(len(rows)) % 5 == 4
     return Split(images[~heldout], labels[~heldout]), Split(images[heldout], labels[heldout])
 
@@ -143,7 +144,8 @@ def read_verified(folder: Path, name: str, sha256: str) -> bytes:
 
 def _check(folder: Path, checksums: dict[str, str]) -> tuple[list[str], list[str]]:
     """Return the names of missing files, and an error line for each damaged file."""
-    missing, damaged = [name for name in checksums if not idx.find(folder, name)], []
+    missing = [name for name in checksums if not idx.find(folder, name)]
+    damaged = []
     for name in sorted(checksums.keys() - missing):
         try:
             read_verified(folder, name, checksums[name])
@@ -193,7 +195,8 @@ def fetch_npm(work: Path) -> Path:
     _run(["npm", "pack", NPM_PACKAGE, "--ignore-scripts", *quick], work, seconds=120)
     with tarfile.open(_only(work, "*.tgz")) as package:
         for member in package:
-            name, file = Path(member.name).name, package.extractfile(member)
+            name = Path(member.name).name
+            file = package.extractfile(member)
             if file is not None and name in MNIST_SHA256:  # unpack nothing else, and to no other folder
                 (work / name).write_bytes(file.read())
     return work

@@ -16,7 +16,9 @@ from benchmarks.cv.models import mlp
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
-MEAN, STD = 0.1307, 0.3081  # of the pixels, for `standardize`
+# of the pixels, for `standardize`
+MEAN = 0.1307
+STD = 0.3081
 EVALUATION_BATCH = 10_000
 
 
@@ -45,7 +47,8 @@ class MnistTask(Task):
         self.export = ImageExport(self.own_network or self.model_arguments, Preprocessing(28, 28, (mean,), (std,)))
         if recipe.synthetic:
             self.data = "synthetic digits"
-            self.train, self.heldout = _random_digits(60_000), _random_digits(10_000)
+            self.train = _random_digits(60_000)
+            self.heldout = _random_digits(10_000)
         else:
             source = mnist.find_mnist(recipe.data_dir, allow_download=may_fetch)
             self.data = "MNIST" if not source.reduced else "5,000 digits of MNIST"
@@ -67,7 +70,8 @@ class MnistTask(Task):
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         split = self.train if part == "train" else self.heldout
-        images, labels = split.images[shard::shards], split.labels[shard::shards]
+        images = split.images[shard::shards]
+        labels = split.labels[shard::shards]
         for some, of_them in zip(images.split(EVALUATION_BATCH), labels.split(EVALUATION_BATCH), strict=True):
             yield self._pixels(some), of_them
 

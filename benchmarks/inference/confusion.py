@@ -8,7 +8,8 @@ from matplotlib.figure import Figure
 
 from horovod_dpsgd.errors import UserError
 
-MAX_NAMED, MAX_COUNTED = 60, 20  # classes, up to which the axes show names and the cells show counts
+MAX_NAMED = 60  # classes, up to which the axes show names
+MAX_COUNTED = 20  # classes, up to which the cells show counts
 NAME_LENGTH = 30
 
 

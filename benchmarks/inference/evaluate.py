@@ -72,7 +72,8 @@ def _evaluate(args: argparse.Namespace) -> None:
 
 
 def _report(model: TrainedModel, evaluation: Evaluation, args: argparse.Namespace) -> None:
-    figures, counts = evaluation.figures, evaluation.confusion
+    figures = evaluation.figures
+    counts = evaluation.confusion
     groups = figures.get("groups") or {}
     print(f"model: {model.saved.origin}\ndata: {evaluation.data}")
     if classes := {name: group for name, group in groups.items() if group.get("samples")}:
@@ -96,7 +97,8 @@ def _report(model: TrainedModel, evaluation: Evaluation, args: argparse.Namespac
 
 
 def _table(classes: dict[str, dict[str, Any]]) -> str:
-    names, lines = list(classes), []
+    names = list(classes)
+    lines = []
     if len(names) > MAX_SHOWN:
         lines.append(f"the {MAX_SHOWN} worst of {len(names):,} classes (--output has all):")
         names = sorted(names, key=lambda name: -classes[name]["error_percent"])[:MAX_SHOWN]

@@ -65,7 +65,8 @@ def _predict(args: argparse.Namespace) -> None:
     from benchmarks.common.trained_model import Request  # imports PyTorch
     from benchmarks.inference import devices, runs
 
-    model, tally = runs.open_run(args), Tally()
+    model = runs.open_run(args)
+    tally = Tally()
     output.check(args.output, (*output.FORMATS, *model.own_formats), [*args.paths, *model.sources()])
     options = {name: getattr(args, name) for name in OPTIONS if getattr(args, name) is not None}
     for name in options.keys() - set(model.options):

@@ -30,7 +30,8 @@ def open_run(args: argparse.Namespace, own_task: str | None = None) -> TrainedMo
     if args.model:
         if model_identity(args.model) != model_identity(recipe.model):
             raise UserError(f"--model {args.model}: the run has trained {recipe.model}")
-        recipe.model, recipe.is_model_inherited = args.model, False
+        recipe.model = args.model
+        recipe.is_model_inherited = False
     if args.device == "cuda" and not torch.cuda.is_available():
         raise UserError("--device cuda: PyTorch finds no GPU here")
     recipe.device = "cpu"  # until `devices.choose`

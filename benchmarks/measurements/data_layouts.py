@@ -19,7 +19,11 @@ from benchmarks.cv.loading.image_files import ImageFiles
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error
 
-REPEATS, IMAGES, BATCH, SIZE, RANKS = 3, 2000, 32, 64, 8
+REPEATS = 3
+IMAGES = 2000
+BATCH = 32
+SIZE = 64
+RANKS = 8
 LAYOUTS = ("class folders", "Kaggle", "imagefolder", "Parquet")
 
 
@@ -27,7 +31,8 @@ def write_layouts(images: ImageFiles, root: Path) -> None:
     from pyarrow import Table, csv, parquet
 
     samples = np.random.default_rng(0).permutation(len(images.files))[:IMAGES]
-    names, labels = [f"{n}{images.path(n).suffix}" for n in samples], images.labels[samples]
+    names = [f"{n}{images.path(n).suffix}" for n in samples]
+    labels = images.labels[samples]
     for sample, name, label in zip(samples, names, labels, strict=True):
         for folder in (f"class folders/{label}", "Kaggle/train_images", "imagefolder/train"):
             (root / folder).mkdir(parents=True, exist_ok=True)
@@ -48,7 +53,8 @@ def throughput(root: Path) -> np.ndarray:
 
     views = ReducedViews(CenterCrop(SIZE, SIZE))
     parts = [OnDiskImages(layouts.find_parts(root / name)[0], views, workers=0) for name in LAYOUTS]
-    seconds, count = np.zeros((len(parts), 1 + REPEATS)), len(parts[0])
+    seconds = np.zeros((len(parts), 1 + REPEATS))
+    count = len(parts[0])
     for epoch in range(1 + REPEATS):  # the first warms up
         for seed, samples in enumerate(np.array_split(np.random.default_rng(epoch).permutation(count), count // BATCH)):
             for layout in np.roll(range(len(parts)), seed):

@@ -15,7 +15,9 @@ import horovod_dpsgd as dpsgd
 from horovod_dpsgd.mixing import Compression
 from horovod_dpsgd.report.table import median_and_range
 
-STEPS, BATCH, SEEDS = 400, 64, range(3)
+STEPS = 400
+BATCH = 64
+SEEDS = range(3)
 
 
 def heldout_loss(train: MNIST, test: MNIST, own: Tensor, seed: int, compression: Compression) -> float:

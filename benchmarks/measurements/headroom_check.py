@@ -40,7 +40,9 @@ CASES = {job.name: job for job in JOBS}
 
 def check(name: str, data_dir: str, folder: Path, seeds: int) -> list[list[str]]:
     """Run the probe and the full runs of a recipe, and return its rows of the table."""
-    case, data, launcher = CASES[name], ("--data-dir", data_dir), mpirun("{np}")
+    case = CASES[name]
+    data = ("--data-dir", data_dir)
+    launcher = mpirun("{np}")
     started = shlex.join(launcher).replace("{np}", str(case.learners))
     script = str(REPOSITORY / case.script)
     probe = RecipeRuns(SearchOptions(script, (*case.arguments, *data), started, folder / f"{name}-probe", seeds=seeds))
@@ -54,7 +56,8 @@ def check(name: str, data_dir: str, folder: Path, seeds: int) -> list[list[str]]
         full = {rung: run_all(_full_runs(case, probe, algo, rung), place).runs for rung in reference + limits}
         outcomes = {rung: dict(enumerate(map(of_recipe, runs))) for rung, runs in full.items()}
         for rung in limits:
-            predicted, runs = _predicted(search.boundaries[algo], rung), full[rung]
+            predicted = _predicted(search.boundaries[algo], rung)
+            runs = full[rung]
             stable = sum(is_stable(run, rung, outcomes) for run in outcomes[rung].values())
             rows.append([name, f"{probe.values[rung]:g}", algo.upper(), predicted, *_outcome(predicted, stable, runs)])
     return rows

@@ -31,7 +31,9 @@ from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.terminal.command_line import OneLineParser
 from horovod_dpsgd.training.storage.run_log import git_revision
 
-SIZE, BATCH, REPEATS = 224, 64, 7
+SIZE = 224
+BATCH = 64
+REPEATS = 7
 # The number and size of the files, and the noise that gives them about as many bytes as real ones have
 GENERATED = {"500 x 375 pixels": (128, (500, 375), 20), "12 megapixels": (8, (4032, 3024), 4)}
 
@@ -60,7 +62,8 @@ def rate(epoch: Callable[[], int]) -> float:
 
 def compare(folder: Path) -> None:
     """Print the rows of the table for one folder."""
-    files, data = class_folders.find(folder), timm.data.ImageDataset(str(folder))
+    files = class_folders.find(folder)
+    data = timm.data.ImageDataset(str(folder))
     in_process = {"num_workers": 0, "persistent_workers": False, "device": torch.device("cpu")}
     # The outer loader only normalizes, which both do on the GPU
     loader = timm.data.create_loader(

@@ -43,7 +43,8 @@ def main() -> None:
     args = p.parse_args()
     ours = [sys.executable, "-m", "horovod_dpsgd.console"]
     with tempfile.TemporaryDirectory() as scratch:
-        export, output = f"{scratch}/export", Path(scratch, "classes.csv")
+        export = f"{scratch}/export"
+        output = Path(scratch, "classes.csv")
         subprocess.run([*ours, "export", args.run, export], check=True, stdout=subprocess.DEVNULL)
         commands = {"predict": [*ours, "predict", args.run, args.folder, "--device=cpu", "--output"]}
         for workers in (0, math.ceil(cgroups.cpus())):
@@ -59,7 +60,8 @@ def main() -> None:
     print(f"{machine.in_words()}; {versions}; commit {git_revision()}\n")
     print(f"| | seconds, median (range) of {REPEATS} | relative | same class as `predict` |\n|---|---|---|---|")
     for name, times in seconds.items():
-        ratio, same = median(times) / median(seconds["predict"]), len(classes[name] & classes["predict"])
+        ratio = median(times) / median(seconds["predict"])
+        same = len(classes[name] & classes["predict"])
         print(f"| {name} | {median_and_range(times, 1)} | {ratio:.2f} | {same} of {len(classes[name])} |")
 
 

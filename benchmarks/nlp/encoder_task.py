@@ -64,7 +64,8 @@ class EncoderTask(Task):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
         self.by_lines = recipe.data_version == 1  # whether running text is tokenized line by line
-        self.recipe, self.data_record = recipe, DataRecord.load(recipe.stored_run)
+        self.recipe = recipe
+        self.data_record = DataRecord.load(recipe.stored_run)
         self.say = say if may_fetch else lambda _line: None
         self.read(recipe.data_dir, may_fetch)
         self.classes = len(self.class_names)
@@ -106,7 +107,8 @@ class EncoderTask(Task):
         return F.cross_entropy(logits_of(model, batch).float(), batch[1])
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
-        logits, labels = logits_of(model, batch), batch[1]
+        logits = logits_of(model, batch)
+        labels = batch[1]
         by_class = (Score.of(logits[labels == k], labels[labels == k]) for k in range(len(self.groups)))
         return Score.of(logits, labels)._replace(groups=tuple(by_class))
 

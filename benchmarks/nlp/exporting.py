@@ -84,7 +84,8 @@ def loading_code(model: Any, tokenizer: Any, single_file: bool, class_names: Seq
 def _adapter_code(model: Any, kind: str, class_names: Sequence[str]) -> str:
     # By default the base would have the type that it is stored in, which need not be the one it had in training
     dtype = str(model.get_input_embeddings().weight.dtype).removeprefix("torch.")
-    code, options = f"from peft import PeftConfig, PeftModel\nfrom transformers import {kind}\n", f"dtype={dtype!r}"
+    code = f"from peft import PeftConfig, PeftModel\nfrom transformers import {kind}\n"
+    options = f"dtype={dtype!r}"
     if class_names:
         code = f"import json\n{code}classes = json.load(open(f'{{folder}}/classes.json', encoding='utf-8'))\n"
         options += ", id2label=dict(enumerate(classes)), ignore_mismatched_sizes=True"
@@ -99,9 +100,11 @@ def _tokenizer_code(tokenizer: Any, model_type: str | None = None) -> str:
     """model_type: that in the folder's config.json, by which AutoTokenizer may choose other rules than were saved."""
     if tokenizer is None:
         return ""
-    kind, remark = "AutoTokenizer", ""
+    kind = "AutoTokenizer"
+    remark = ""
     if model_type and hugging_face.reloaded_tokenizer(tokenizer, model_type).encode(SAMPLE) != tokenizer.encode(SAMPLE):
-        kind, remark = "PreTrainedTokenizerFast", f"# Not AutoTokenizer: it would split text by {model_type}'s rules\n"
+        kind = "PreTrainedTokenizerFast"
+        remark = f"# Not AutoTokenizer: it would split text by {model_type}'s rules\n"
     return f"{remark}from transformers import {kind}\ntokenizer = {kind}.from_pretrained(folder)\n"
 
 

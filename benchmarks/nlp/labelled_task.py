@@ -29,10 +29,12 @@ class LabelledTask(EncoderTask):
     """
 
     def read(self, data_dir: Path, may_fetch: bool) -> None:
-        options, remark = self.options, self.say
+        options = self.options
+        remark = self.say
         train, heldout, self.class_names = self._samples(data_dir)
         self.tokenizer = hugging_face.encoder_tokenizer(self.encoder, "max_length", options.max_length, may_fetch)
-        self.parts, self.groups = {"train": train, "heldout": heldout}, self.class_names
+        self.parts = {"train": train, "heldout": heldout}
+        self.groups = self.class_names
         self.samples, self.heldout_samples = len(train), len(heldout)
         self.interim_samples = interim.size(self.recipe, options.interim_samples, len(heldout), "texts", remark)
         by_class = sorted(heldout, key=lambda sample: sample.label)  # so that each class keeps its share
@@ -49,7 +51,9 @@ class LabelledTask(EncoderTask):
             remark(f"about {share:.1%} of the texts are truncated to {longest} tokens (data_options.max_length)")
 
     def _samples(self, data: Path) -> labelled.Parts:
-        options, record, is_legacy = self.options, self.data_record, "unrecorded_splits" in self.recipe.legacy
+        options = self.options
+        record = self.data_record
+        is_legacy = "unrecorded_splits" in self.recipe.legacy
         columns = options.text_column, options.label_column
         reader = labelled.Reader(columns, self.say, options.missing_labels, uses_schemas=not is_legacy)
         self.files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader, is_legacy)

@@ -104,7 +104,8 @@ class LanguageTask(Task):
     def __init__(self, recipe: Recipe, may_fetch: bool = True, scored: Tokens | None = None) -> None:
         self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
-        self.order, self.pretrained = self.options.order, bool(recipe.model_options.get("pretrained"))
+        self.order = self.options.order
+        self.pretrained = bool(recipe.model_options.get("pretrained"))
         self.say = say if may_fetch else lambda _line: None
         self.by_lines = recipe.data_version == 1  # whether a text is tokenized line by line
         if scored:
@@ -115,7 +116,8 @@ class LanguageTask(Task):
         self.data_record = DataRecord.load(recipe.stored_run)
         self._read(may_fetch)
         if "unbounded_evaluations" not in recipe.legacy:
-            limit, heldout = self.options.interim_samples, len(self.evaluated)
+            limit = self.options.interim_samples
+            heldout = len(self.evaluated)
             self.interim_samples = interim.size(recipe, limit, heldout, "samples", self.say)
         if self.data_record and not np.array_equal(self.data_record.heldout.digests, digests(self.heldout)):
             self.heldout_has_changed = True
@@ -123,10 +125,12 @@ class LanguageTask(Task):
         self._choose_model(may_fetch)
 
     def _read(self, may_fetch: bool) -> None:
-        recipe, heldout_part = self.recipe, f"the {self.options.heldout} part"
+        recipe = self.recipe
+        heldout_part = f"the {self.options.heldout} part"
         train, heldout, title = self._synthetic() if recipe.synthetic else self._text(may_fetch)
         if heldout is None:
-            at, last_block = round((1 - HELD_OUT) * len(train.numbers)), len(train.numbers) - self.options.block_size
+            at = round((1 - HELD_OUT) * len(train.numbers))
+            last_block = len(train.numbers) - self.options.block_size
             heldout_part = f"the last {HELD_OUT:.0%} of the text" if at <= last_block else "the end of the text"
             train, heldout = train.split(last_block if 0 < last_block < at else at)
         self.classes, self.tokens_per_sample = train.vocabulary, self.options.block_size
@@ -135,7 +139,8 @@ class LanguageTask(Task):
         self.tokens_per_word = heldout.per_word
         self.samples = SYNTHETIC_BLOCKS if recipe.synthetic else len(self.train)
         self._choose_evaluated()
-        used, available = len(self.evaluated), len(self.heldout)
+        used = len(self.evaluated)
+        available = len(self.heldout)
         pieces = np.array_split(self.evaluated, 1 + used * self.options.block_size // unigram.AT_ONCE)
         predicted = unigram.count((self.heldout[piece, 1:] for piece in pieces), self.classes)
         self.unigram_loss = unigram.cross_entropy(predicted, train.counts)
@@ -150,7 +155,8 @@ class LanguageTask(Task):
         size = size if self.answers_only else min(size, len(tokens.numbers))  # a short text is one block
         self.options = self.options.model_copy(update={"block_size": size, "heldout_blocks": None})
         self.classes, self.heldout = tokens.vocabulary, self._samples(tokens, "the data")
-        self.tokens_per_word, self.unigram_loss = math.nan if self.answers_only else tokens.per_word, math.nan
+        self.tokens_per_word = math.nan if self.answers_only else tokens.per_word
+        self.unigram_loss = math.nan
         self._choose_evaluated()
 
     def _choose_evaluated(self) -> None:
@@ -158,7 +164,9 @@ class LanguageTask(Task):
         self.heldout_samples = len(self.evaluated)
 
     def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens | None, str]:
-        recipe, options, existing = self.recipe, self.options, self._existing_tokenizer(may_fetch)
+        recipe = self.recipe
+        options = self.options
+        existing = self._existing_tokenizer(may_fetch)
         texts = corpora.find(
             recipe.task, recipe.data_dir, options.heldout, may_fetch, options.columns(), existing,
             self.data_record, usual_names_only="unrecorded_splits" in recipe.legacy,
@@ -197,7 +205,8 @@ class LanguageTask(Task):
 
     def _existing_tokenizer(self, may_fetch: bool) -> ExistingTokenizer | None:
         """Return the tokenizer that the options name, or None if one is to be trained."""
-        options, model = self.options, self.recipe.model
+        options = self.options
+        model = self.recipe.model
         if options.vocabulary and not options.tokenizer:
             if may_fetch and self.pretrained:
                 say(
@@ -250,7 +259,8 @@ class LanguageTask(Task):
     # ---- model ----
 
     def _choose_model(self, may_fetch: bool) -> None:
-        recipe, positions = self.recipe, self.options.block_size
+        recipe = self.recipe
+        positions = self.options.block_size
         if recipe.has_model_file:
             self.own_network = OwnLanguageModel(recipe, self.classes, positions)
             self.maker = self.own_network.make

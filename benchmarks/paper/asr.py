@@ -12,7 +12,8 @@ from benchmarks.paper.cells import Net, by_batch, by_rate, with_noise
 from benchmarks.paper.experiment import Experiment, Outcomes
 from benchmarks.paper.tables import LOSS
 
-SWB300, SWB2000 = Net("SWB-300", "asr", "swb300"), Net("SWB-2000", "asr", "swb2000")
+SWB300 = Net("SWB-300", "asr", "swb300")
+SWB2000 = Net("SWB-2000", "asr", "swb2000")
 READ_SPEECH = Net("read speech, narrow", "asr", "speech-cpu")
 TABLE_2 = by_batch([SWB300, SWB2000], (2048, 4096, 8192), base=256)
 TABLE_2_CPU = by_batch([READ_SPEECH], (64, 128, 256), base=32)

@@ -114,7 +114,8 @@ class Cell:
     def job(self, seed: int) -> Job:
         """Return the run of a seed."""
         argv = ("--recipe", self.net.recipe, *self.net.options, *self.method.arguments, *self.arguments)
-        name, script = f"{self.name}-seed{seed}", f"benchmarks/{self.net.area}/train.py"
+        name = f"{self.name}-seed{seed}"
+        script = f"benchmarks/{self.net.area}/train.py"
         seeded = (*argv, "--seed", str(seed))
         return Job(name, script, self.learners, seeded, self.hosts, self.link, self.method.uses_mpi)
 

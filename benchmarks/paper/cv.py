@@ -109,7 +109,8 @@ def _longer(label: str, rates: Sequence[int], eval_every: int, *changes: str) ->
 
 
 USUAL_REST = ("epochs=51", "decay_epochs=[43,48]")  # after the long warm-up, as many steps as the usual runs have
-SWEEP_REPORT, BEST_NOISE = partial(tables.sweep_report, ACCURACY, "rate"), partial(tables.best_noise, ACCURACY)
+SWEEP_REPORT = partial(tables.sweep_report, ACCURACY, "rate")
+BEST_NOISE = partial(tables.best_noise, ACCURACY)
 ROWS = [
     Experiment("figure-1a", "cv", "1.5 h", "CNN: accuracy of SSGD, SSGD*, DPSGD where SSGD collapses", BEST_NOISE,
                cpu=NOISE_CPU,  # the best noise is not known before

@@ -27,7 +27,8 @@ class Outcomes:
     """What a report is made of. runs: those of each cell, maybe none. file: for the figure, without its suffix."""
 
     def __init__(self, cells: Iterable[Cell], loaded: JobResults, file: Path) -> None:
-        self.loaded, self.file = loaded, file
+        self.loaded = loaded
+        self.file = file
         self.runs = {cell: [run for run in loaded.runs if without_seed(run) == cell.name] for cell in cells}
         self.done = {cell: runs for cell, runs in self.runs.items() if runs}
         self.nets = list(dict.fromkeys(cell.net for cell in self.runs))

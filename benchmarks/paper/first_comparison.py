@@ -37,7 +37,8 @@ def _compared(by_algo: Mapping[str, Sequence[Seed]]) -> tuple[str, Figure]:
     figure, grid = figures.panels(len(by_algo), figures.SMALL)
     rows = []
     for axes, (algo, seeds) in zip(grid, by_algo.items(), strict=True):
-        color, learned = figures.STYLES[algo]["color"], sum(seed.error < MAX_ERROR_PERCENT for seed in seeds)
+        color = figures.STYLES[algo]["color"]
+        learned = sum(seed.error < MAX_ERROR_PERCENT for seed in seeds)
         for seed in seeds:
             axes.plot(seed.steps, seed.losses, color=color, linewidth=1.2, alpha=0.7)
             if seed.stopped:
@@ -56,7 +57,8 @@ def _of_learners(run: Run) -> Seed:
 
 def _of_stack(line: Mapping[str, Any]) -> Seed:
     """Return means over as many steps as real learners log, up to the first that is not a number."""
-    every, losses = line["recipe"]["log_every"], line["train_losses"]
+    every = line["recipe"]["log_every"]
+    losses = line["train_losses"]
     means = np.array([np.mean(losses[first : first + every]) for first in range(0, len(losses), every)])
     means = means[: np.isfinite(means).sum() + 1]
     stopped = not np.isfinite(means[-1])

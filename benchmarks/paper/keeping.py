@@ -24,7 +24,8 @@ def put(folder: Path, files: Mapping[str, Path]) -> None:
     An archive is replaced as a whole, so that an interruption leaves the old one. What is on disk beside an archive
     is read first, and so is replaced there. Raises UserError if the archive is damaged or cannot be locked.
     """
-    path, packed = archive.path_of(folder), {}
+    path = archive.path_of(folder)
+    packed = {}
     for name, source in files.items():
         target = folder / name
         if (path.is_file() or path == folder) and not target.parent.is_dir():

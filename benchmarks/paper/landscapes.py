@@ -152,7 +152,8 @@ def _hessian(outcomes: Outcomes) -> Iterator[str]:
 
 def _progression(outcomes: Outcomes) -> Iterator[str]:
     measured = MeasuredRuns(outcomes.loaded, "smoothing")
-    runs, ends = outcomes.loaded.runs, PERIODS[outcomes.nets[0]]  # also runs that were not measured: they have logs
+    runs = outcomes.loaded.runs  # also runs that were not measured: they have logs
+    ends = PERIODS[outcomes.nets[0]]
     rows = []
     for group in by_settings(runs):
         quantities = RATE | (NOISE if group[0].result["algo"] == "dpsgd" else {})

@@ -87,9 +87,11 @@ class Job:
     def interpreter(self, workspace: Workspace) -> list[str]:
         """Return the part of the command before the script."""
         if self.hosts == 1:
-            argv, rendezvous = [word.replace("{np}", str(self.learners)) for word in workspace.launcher], "127.0.0.1,lo"
+            argv = [word.replace("{np}", str(self.learners)) for word in workspace.launcher]
+            rendezvous = "127.0.0.1,lo"
         else:
-            argv, rendezvous = netns.mpirun(self.learners, self.link, self.hosts), "10.77.0.1,eth0"
+            argv = netns.mpirun(self.learners, self.link, self.hosts)
+            rendezvous = "10.77.0.1,eth0"
         return [*argv, *(() if self.uses_mpi else ("sh", "-c", AS_TORCHRUN, rendezvous)), sys.executable]
 
     def skip_reason(self, workspace: Workspace) -> str | None:

@@ -39,8 +39,10 @@ def measure(recipe: Recipe, learners: Learners, start: int, block: int) -> point
     task = make_task(recipe, tasks.find(recipe.task), learners)
     seed_everything(recipe.seed)
     model = task.make_model()
-    algorithm, schedule = make_algorithm(recipe, task.samples, model, learners), make_schedule(recipe, task.samples)
-    network, samples = algorithm.network(model), torch.Generator().manual_seed(learners.rank)
+    algorithm = make_algorithm(recipe, task.samples, model, learners)
+    schedule = make_schedule(recipe, task.samples)
+    network = algorithm.network(model)
+    samples = torch.Generator().manual_seed(learners.rank)
     size = (recipe.batch_size // learners.size,)
     batches = enumerate(task.train_batches(iter(lambda: torch.randint(task.samples, size, generator=samples), None)))
     learners.barrier()
@@ -68,9 +70,11 @@ def main() -> None:
     parser.add_argument("methods", type=json.loads)
     parser.add_argument("--output", type=Path, required=True)
     arguments, more = parser.parse_known_args()
-    learners, recipes = connect(), Path(__file__).resolve().parents[1] / arguments.area / "recipes"
+    learners = connect()
+    recipes = Path(__file__).resolve().parents[1] / arguments.area / "recipes"
     hardware.use_threads(learners)
-    setup, lines = {"git": learners.by_first(git_revision)}, []
+    setup = {"git": learners.by_first(git_revision)}
+    lines = []
     for method, start, block, argv in arguments.methods:
         lines.append(({"method": method}, measure(recipe_of([*argv, *more], recipes), learners, start, block)))
         if learners.rank == 0:

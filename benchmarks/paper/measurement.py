@@ -60,5 +60,6 @@ def _time(file: Path) -> int:
 def of_landscape(scene: str, what: str, seed: int, runs: tuple[Job, ...], learners: int, *options: str) -> Measurement:
     """Return a measurement by `benchmarks/landscape.py`. what: its kind; scene: the network, as a part of its name."""
     name = f"{scene}-{what}-seed{seed}"
-    script, arguments = "benchmarks/landscape.py", ("--what", what, *options)
+    script = "benchmarks/landscape.py"
+    arguments = ("--what", what, *options)
     return Measurement(name, script, learners, arguments, files=(f"{what}.jsonl",), ended=f"{what}.svg", inputs=runs)

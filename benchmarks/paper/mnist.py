@@ -17,7 +17,8 @@ from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run, by_settings, staleness_percent
 
 MLP = Net("mlp", "cv", "mnist")
-COMPLETE, ASYNCHRONOUS = on_topology("dpsgd", "complete"), on_topology("adpsgd", "matching")
+COMPLETE = on_topology("dpsgd", "complete")
+ASYNCHRONOUS = on_topology("adpsgd", "matching")
 LEARNERS = 5
 NOISE_GRID = (0.005, 0.01, 0.02, 0.05, 0.1, 0.2)
 BEST_NOISE = 0.05  # of the grid, over five seeds
@@ -53,7 +54,8 @@ def _kept(name: str, method: Method, *diagnostics: str) -> Cell:
     return Cell(MLP, method, LEARNERS, folder_name=name).plus("--checkpoint-every", "100", "--keep", "0", *diagnostics)
 
 
-BY_SSGD, BY_DPSGD = _kept("ssgd", SSGD, "--diagnostics"), _kept("dpsgd", COMPLETE, "--diagnostics")
+BY_SSGD = _kept("ssgd", SSGD, "--diagnostics")
+BY_DPSGD = _kept("dpsgd", COMPLETE, "--diagnostics")
 BY_NOISE = {std: _kept(f"ssgd-star-{std:g}", ssgd_star(std)) for std in NOISE_GRID}
 
 

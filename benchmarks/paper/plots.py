@@ -24,7 +24,9 @@ def figure_2(runs: Sequence[Run], lr: float) -> Figure:
     """Figure 2 of the paper: (a) training loss; (b) effective learning rate and weight variance."""
     panels = "LR\nLV"  # the loss beside the rate over the variance
     figure, axes = plt.subplot_mosaic(panels, figsize=(9, 4.5), layout="constrained")
-    left, upper, lower = axes["L"], axes["R"], axes["V"]
+    left = axes["L"]
+    upper = axes["R"]
+    lower = axes["V"]
     settings = Comparison(runs).settings
     looks = looks_of(settings)
     draw(left, settings, "train_loss", looks, "(a) training loss")

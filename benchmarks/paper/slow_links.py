@@ -52,7 +52,8 @@ Row = tuple[Cell, list[Run]]
 class LinkCosts(Measurement):
     """A run of link_costs.py."""
 
-    argv, skip_reason = Job.argv, Job.skip_reason
+    argv = Job.argv
+    skip_reason = Job.skip_reason
 
 
 @dataclass(frozen=True)
@@ -95,7 +96,8 @@ class SlowLinkTask:
         # A step that sends whole copies takes seconds, and hardly varies
         steps = {method: (2, 1) if method in WHOLE else (10, 20) for method in METHODS}
         methods = [(method.label, *steps[method], self._cell(method).job(0).arguments) for method in METHODS]
-        name, arguments = f"slow-links-{self.net.recipe}-{link}", (self.net.area, json.dumps(methods))
+        name = f"slow-links-{self.net.recipe}-{link}"
+        arguments = (self.net.area, json.dumps(methods))
         return LinkCosts(name, "benchmarks/paper/link_costs.py", LEARNERS, arguments, LEARNERS, link, uses_mpi=False,
                          files=("costs.jsonl",), ended="costs.jsonl")  # fmt: skip
 

@@ -33,9 +33,11 @@ from horovod_dpsgd.topology import TOPOLOGIES
 
 PROGRAM = "python -m benchmarks.runtime"
 MAX_LEARNERS = 2**20
-DELAY_LEARNERS, DELAY_STEPS = 64, 4.0
+DELAY_LEARNERS = 64
+DELAY_STEPS = 4.0
 STEPS_AFTER = (1, 2, 3, 4, 6, 8, 12, 20)
-JITTERS, JITTER_LEARNERS = (0.1, 0.5, 1.0), (2, 4, 16, 64, 256, 1024, 4096)
+JITTERS = (0.1, 0.5, 1.0)
+JITTER_LEARNERS = (2, 4, 16, 64, 256, 1024, 4096)
 
 
 def main() -> None:
@@ -134,7 +136,8 @@ def _publish(file: Path, paragraphs: list[str]) -> None:
 def numbers_of_learners(text: str) -> tuple[int, ...]:
     """Parse "2..64", the powers of two in that range, or a list such as "6,12,24"."""
     if match := re.fullmatch(r"(\d{1,7})\.\.(\d{1,7})", text):
-        first, last = int(match[1]), int(match[2])
+        first = int(match[1])
+        last = int(match[2])
         numbers = tuple(2**k for k in range(21) if first <= 2**k <= last)
     elif re.fullmatch(r"\d{1,7}(,\d{1,7})*", text):
         numbers = tuple(sorted({int(number) for number in text.split(",")}))

@@ -59,7 +59,8 @@ def main() -> None:
     except UserError as error:  # the same on all learners
         refuse(learners, str(error))
     output = Output(args, "consensus", learners)
-    base, base_spread = 0.0, mixing_speed.spread(Complete.name, learners.size)
+    base = 0.0
+    base_spread = mixing_speed.spread(Complete.name, learners.size)
     for name in TOPOLOGIES:
         distance = float(np.sqrt(np.mean(np.square(train(name, recipe, task, learners)[args.steps // 2 :]))))
         base = base or distance

@@ -21,10 +21,15 @@ from horovod_dpsgd.errors import UserError
 
 ROUNDS = 12  # iterations of `least_squares`
 EXPONENTS = np.arange(0.5, 3.01, 0.125)  # candidates for `NodeCost.exponent`
-BETWEEN, STEPS_BETWEEN = "exchange-two-hosts", "step-two-hosts"  # prefixes of the names of measurements between nodes
+# Prefixes of the names of measurements between nodes
+BETWEEN = "exchange-two-hosts"
+STEPS_BETWEEN = "step-two-hosts"
 ALL_REDUCE_MESSAGES = 2.0  # messages in sequence, for two learners
 NO_LINK = Cost(0.0, 0.0)
-LINK, THREAD, CPU_COST = "a link", "Horovod's thread", "CPU cost of messages"  # keys of `FittedCluster.sources`
+# Keys of `FittedCluster.sources`
+LINK = "a link"
+THREAD = "Horovod's thread"
+CPU_COST = "CPU cost of messages"
 
 
 @dataclass
@@ -64,7 +69,8 @@ def least_squares(first: np.ndarray, second: np.ndarray, times: np.ndarray) -> t
     and measurement, divided by their geometric mean, is close to the logarithm of their ratio while that is small.
     """
     columns = np.stack([first, second], axis=1)
-    predicted, factors = times, np.zeros(2)
+    predicted = times
+    factors = np.zeros(2)
     for _ in range(ROUNDS):
         factors = _not_negative(columns / np.sqrt(predicted * times)[:, None], np.sqrt(times / predicted))
         predicted = np.sqrt(predicted * np.maximum(columns @ factors, times * 1e-6))  # a step of half the distance
@@ -91,7 +97,8 @@ def on_one_node(rows: Sequence[Row], cores: int) -> NodeCost:
     for shape in ALL_REDUCES if rows[0]["method"] in (HOROVOD, MPI_ALL_REDUCE) else [""]:
         counts = np.array([traffic(shape, row["learners"]) for row in rows])
         for exponent in EXPONENTS if len(set(per_core)) > 1 else [1.0]:
-            first, second = per_core**exponent * counts[:, 0], per_core * counts[:, 1] * nbytes
+            first = per_core**exponent * counts[:, 0]
+            second = per_core * counts[:, 1] * nbytes
             start, per_byte = least_squares(first, second, times)
             deviation = np.sum(np.log(np.maximum(start * first + per_byte * second, 1e-12) / times) ** 2)
             fits.append((deviation, NodeCost(Cost(start, per_byte), float(exponent), shape)))
@@ -121,7 +128,8 @@ def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, n
     if not rows_of(local, GOSSIP):
         raise UserError("no exchange on one node was measured: run benchmarks/comm/run.py --only 'exchange-n*'")
     cores = local[0].cores
-    sources, assumed = {"an exchange on a node": ", ".join(lines.name for lines in local)}, []
+    sources = {"an exchange on a node": ", ".join(lines.name for lines in local)}
+    assumed = []
     if not rows_of(exchanges, HOROVOD):
         assumed.append("Horovod was not measured: its all-reduce is assumed to be as fast as MPI's")
     shared = on_one_node(rows_of(local, HOROVOD) or rows_of(local, MPI_ALL_REDUCE), cores)

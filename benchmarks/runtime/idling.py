@@ -24,7 +24,8 @@ import numpy as np
 from horovod_dpsgd import topology as topologies
 from horovod_dpsgd.topology import Complete, Exponential, Hierarchical, Matching, RandomRing, Ring
 
-MIN_STEPS, MIN_LEARNER_STEPS = 600, 20_000  # least number of simulated steps, and of steps x learners
+MIN_STEPS = 600  # least number of simulated steps
+MIN_LEARNER_STEPS = 20_000  # least number of steps x learners
 
 
 def harmonic(n: int) -> float:
@@ -78,7 +79,8 @@ def partners_by_step(name: str, n: int, per_node: int, rng: np.random.Generator)
             neighbors = np.minimum(ranks ^ 1, n - 1)[None]
         else:
             neighbors = np.stack([np.roll(ranks, 1), np.roll(ranks, -1)])
-        order, partners = rng.permutation(n), np.empty_like(neighbors)
+        order = rng.permutation(n)
+        partners = np.empty_like(neighbors)
         partners[:, order] = order[neighbors]
         yield partners
     topology = topologies.create(name, n, node_of=(ranks // per_node).tolist())
@@ -103,9 +105,12 @@ def ends_of_steps(
     # than a million weights, or between nodes. Larger models on one node wait as `hierarchical` does.)
     group = {Hierarchical.name: per_node, Complete.name: n}.get(topology)
     ranks = np.arange(n)
-    firsts, group_of, node_of = ranks[::group], ranks // (group or 1), ranks // per_node
+    firsts = ranks[::group]
+    group_of = ranks // (group or 1)
+    node_of = ranks // per_node
     steps = partners_by_step(Matching.name if group else topology, len(firsts), per_node, rng)
-    ends, readers = np.zeros(n), ranks[None]  # readers: those that read in place, in the last step
+    ends = np.zeros(n)
+    readers = ranks[None]  # those that read in place, in the last step
     for factors, partners in zip(computing, steps, strict=False):
         computed = ends + times.compute * factors
         if topology == Hierarchical.name and n <= per_node:

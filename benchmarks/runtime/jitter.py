@@ -59,7 +59,8 @@ def measure(algo: str, name: str, seconds: np.ndarray, learners: Learners) -> fl
     model = torch.nn.Linear(8, 8)
     settings = algorithms.Settings(topology.create(name, learners.size, node_of=learners.node_of))
     algorithm = algorithms.find(algo)(torch.optim.SGD(model.parameters(), lr=1e-3), model, learners, settings)
-    network, ends = algorithm.network(model), []
+    network = algorithm.network(model)
+    ends = []
     learners.barrier()
     for duration in seconds:
         algorithm.begin_step()
@@ -76,7 +77,8 @@ def predict(algo: str, name: str, factors: np.ndarray) -> float:
     """Return the model's mean step for the computation times `factors`, [steps, learners]."""
     if algo != "dpsgd":
         return _mean_step((factors.max(axis=1) if algo == "ssgd" else factors).cumsum(axis=0))
-    n, rng = factors.shape[1], np.random.default_rng(0)
+    n = factors.shape[1]
+    rng = np.random.default_rng(0)
     return _mean_step(np.array(list(idling.ends_of_steps(name, n, n, idling.Times(1.0), factors, rng))))
 
 

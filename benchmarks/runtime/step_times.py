@@ -140,10 +140,12 @@ def step_seconds(cluster: Cluster, method: Method, compute: float, nbytes: float
     if n == 1:
         return compute * (1 + jitter)
     if method.algo == "ssgd":
-        computing, all_reduce = compute * cluster.background, cluster.all_reduce_seconds(nbytes, n, method.pattern)
+        computing = compute * cluster.background
+        all_reduce = cluster.all_reduce_seconds(nbytes, n, method.pattern)
         exposed = max((1 - cluster.overlap) * all_reduce, all_reduce - BACKWARD * computing)
         return computing + jitter * compute * idling.harmonic(n) + exposed
-    mix, cpu = cluster.mix_seconds(method.pattern, nbytes, n), cluster.message_cpu_seconds(method.pattern, nbytes, n)
+    mix = cluster.mix_seconds(method.pattern, nbytes, n)
+    cpu = cluster.message_cpu_seconds(method.pattern, nbytes, n)
     if method.algo == "adpsgd":
         alone = compute * (1 + jitter) + mix
         return alone + cpu * averages_done(cluster, method, alone, nbytes, n)

@@ -79,7 +79,8 @@ def _exchanges(exchanges: Sequence[Lines]) -> Iterator[ComparedTime]:
 
 
 def _exchange(lines: Lines, row: Row, fitted: float, held_out: float | None, basis: str) -> ComparedTime:
-    what, group = row["method"], f"{row['method']}, {'two nodes' if lines.between_nodes else 'one node'}"
+    what = row["method"]
+    group = f"{row['method']}, {'two nodes' if lines.between_nodes else 'one node'}"
     return ComparedTime(lines.name, group, what, row["learners"], row["bytes"], row["seconds"], fitted, held_out, basis)
 
 
@@ -97,7 +98,9 @@ def _steps(lines: Lines, measured: Sequence[Lines]) -> Iterator[ComparedTime]:
         is_compared = "local_beside" in row  # measured with --compare
         if row["algo"] not in METHOD_OF or row["learners"] < 2 or not is_compared:
             continue
-        method, nbytes, n = METHOD_OF[row["algo"]], parameter_bytes(row["model"]), row["learners"]
+        method = METHOD_OF[row["algo"]]
+        nbytes = parameter_bytes(row["model"])
+        n = row["learners"]
         if row.get("topology", method.pattern) != method.pattern or row.get("compression", "none") != "none":
             continue
         beside = step_seconds(with_idle_thread, method, row["local_beside"], nbytes, n)
@@ -112,5 +115,6 @@ def _steps(lines: Lines, measured: Sequence[Lines]) -> Iterator[ComparedTime]:
             ("from the local step beside", row["seconds"], beside, known),
             ("from the local step alone", row["seconds"], alone, known),
         ):
-            group, held_out = f"{row['algo']} step, {place}, {part}", None if was_fitted else predicted
+            group = f"{row['algo']} step, {place}, {part}"
+            held_out = None if was_fitted else predicted
             yield ComparedTime(lines.name, group, f"{name}, {part}", n, nbytes, seconds, predicted, held_out, basis)

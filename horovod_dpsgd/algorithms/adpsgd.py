@@ -36,7 +36,9 @@ class ADPSGD(Decentralized):
     exchange: PairAveraging | ElasticPairs
 
     def make_exchange(self) -> PairAveraging | ElasticPairs:
-        learners, topology, is_auto = self.counterparts, self.topology, self.settings.compressed == "auto"
+        learners = self.counterparts
+        topology = self.topology
+        is_auto = self.settings.compressed == "auto"
         is_elastic = isinstance(learners, ElasticLearners)  # under MPI the weights that are coded are in host memory
         # Whatever the topology, a learner has one partner in a step
         make_codec = self._codec_factory(Matching(2), None if is_elastic else torch.device("cpu"))
@@ -55,7 +57,9 @@ class ADPSGD(Decentralized):
         return self.exchange.skipped
 
     def begin_step(self) -> None:
-        rank, step, topology = self.counterparts.rank, self.exchange.step, self.topology
+        rank = self.counterparts.rank
+        step = self.exchange.step
+        topology = self.topology
         restrict(topology, self.counterparts.training())
         partner = topology.partner(step, rank)
         round_ = step // topology.period  # every pair averages at most once in a round

@@ -96,7 +96,8 @@ def average_(
     if learners.size == 1 or not tensors:
         return
     wide = functools.reduce(torch.promote_types, (t.dtype for t in tensors), dtype)
-    numel, is_fixed = sum(t.numel() for t in tensors), learners.fixed_group is learners
+    numel = sum(t.numel() for t in tensors)
+    is_fixed = learners.fixed_group is learners
     if is_coded == "auto" and is_fixed and numel >= coded_mean.MIN_PROBED_WEIGHTS:
         is_coded = learners.nodes > 1
     if is_coded and is_fixed and coded_mean.is_worthwhile(numel, wide):
@@ -127,7 +128,8 @@ def _scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:
 
 def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:
     """Return the root mean square over learners of |w_j - w_a|. Collective."""
-    learners, squares = algorithm.learners, 0.0
+    learners = algorithm.learners
+    squares = 0.0
     pieces = max(learners.gather_local(-(-algorithm.parameters.numel // AT_ONCE)))  # shards differ in size
     for piece in algorithm.parameters.gather().tensor_split(pieces or 1):
         piece = piece.cpu().double()  # the GPU may have no room

@@ -164,7 +164,8 @@ class Algorithm(ABC):
 
         Collective. Raises ModelError if learners differ in their memory formats, since messages are in memory order.
         """
-        known, own = {id(p) for p in before}, ddp.ignored(self.model)
+        known = {id(p) for p in before}
+        own = ddp.ignored(self.model)
         held = {id(p): p for p in self.held_parameters() if (p.requires_grad or id(p) in known) and id(p) not in own}
         of_model = [held.pop(id(p)) for p in self.model.parameters() if id(p) in held]
         flat = FlatParameters(self.model, [*of_model, *held.values()])

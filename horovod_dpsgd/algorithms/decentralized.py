@@ -102,7 +102,8 @@ class Decentralized(Adaptable):
         """The optimizer is read now. Another thread may need a codec in a step, while rescaling splits its groups."""
         if not (ratio := self.settings.compression_ratio):
             return partial(CopyCodec, self.part, bool(self.settings.compressed))
-        groups, topology = self._groups_of(self._origins), topology or self.topology
+        groups = self._groups_of(self._origins)
+        topology = topology or self.topology
         is_bounded = self.rescaler.traits.is_like_adam
         return partial(ModuloCodec, self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
 
@@ -263,7 +264,8 @@ def check_agreement(topology: Topology, size: int, learners: Learners) -> None:
     """
     if topology.size != size:
         raise ValueError(f"the topology is for {topology.size} learners, but there are {size}")
-    digest, is_valid = hashlib.sha256(), True  # learners compare digests: all matrices of n learners have n^3 numbers
+    digest = hashlib.sha256()  # learners compare digests: all matrices of n learners have n^3 numbers
+    is_valid = True
     for step in range(max(4, topology.period)):
         matrix = topology.matrix(step)
         digest.update(matrix.tobytes())

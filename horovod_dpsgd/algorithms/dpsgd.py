@@ -151,7 +151,8 @@ class DPSGD(Decentralized):
             self.outer.restart(self.parameters)
 
     def own_state(self) -> dict[str, Any]:
-        in_flight, key = self.exchange.in_flight(), self.replica.state_key
+        in_flight = self.exchange.in_flight()
+        key = self.replica.state_key
         of_exchange = self.exchange.codec.state_dict()
         if in_flight is not None:
             of_exchange["published"] = in_flight.detach().to("cpu", copy=True)
@@ -161,7 +162,8 @@ class DPSGD(Decentralized):
     def load_own_state(self, state: dict[str, Any]) -> None:
         super().load_own_state(state)
         self.exchange.ahead &= not self.mixes_after_update
-        codec, key = self.exchange.codec, self.replica.state_key
+        codec = self.exchange.codec
+        key = self.replica.state_key
         of_exchange = state.get(key, {}) if key else state
         codec.load_state_dict(of_exchange)
         published = of_exchange.get("published")

@@ -34,13 +34,16 @@ class ByDDP(Gradients):
     _hooks: Sequence[RemovableHandle] = ()
 
     def network(self, module: nn.Module) -> nn.Module:
-        learners, parameters, settings = self.algorithm.learners, self.algorithm.parameters, self.algorithm.settings
+        learners = self.algorithm.learners
+        parameters = self.algorithm.parameters
+        settings = self.algorithm.settings
         learners.group.make_default()
         if not distributed.is_initialized():  # MPI connects the learners
             has_nccl = can_use_nccl(learners.group, parameters.device if parameters.device.type == "cuda" else None)
             process_group.start(learners, "cpu:gloo,cuda:nccl" if has_nccl else "gloo")
         limit = timedelta(seconds=learners.stall_timeout) if learners.stall_timeout else None
-        group, rank = distributed.new_group(timeout=limit), settings.power_sgd_rank
+        group = distributed.new_group(timeout=limit)
+        rank = settings.power_sgd_rank
         # PowerSGD sends in callbacks. gloo pairs messages by their order, which several buckets do not keep
         options = {"bucket_cap_mb": 1 + parameters.nbytes // 2**20} if rank else {}
         if "init_sync" in inspect.signature(DistributedDataParallel).parameters:  # PyTorch 2.4 lacks it
@@ -88,7 +91,8 @@ class _AllowingUnused(DistributedDataParallel):
         ids = ddp.in_buckets(self)
         self._reduced: dict[int, Tensor] = {id(p): p for p in module.parameters() if id(p) in ids}
         self._awaited: dict[int, Tensor] = {}  # the parameters whose gradients the all-reduce still lacks
-        self._is_averaged, self.last_gradient_at = False, 0.0
+        self._is_averaged = False
+        self.last_gradient_at = 0.0
         self._timeline: timeline.Timeline | None = None
         self.hooks = [  # on the nodes that DDP watches, since a tensor's own hook misses undefined gradients
             get_gradient_edge(p).node.register_prehook(partial(self._note_gradient, key))
@@ -119,7 +123,8 @@ class _AllowingUnused(DistributedDataParallel):
             self.reducer.prepare_for_backward([])
             self._awaited = self._reduced.copy()
         self._finish_all_reduce()
-        self._is_averaged, self.require_forward_param_sync = False, True
+        self._is_averaged = False
+        self.require_forward_param_sync = True
 
     def _finish_all_reduce(self) -> None:
         if unused := list(self._awaited.values()):

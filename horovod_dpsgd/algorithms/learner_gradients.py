@@ -61,7 +61,9 @@ class LearnerGradients:
     def __init__(
         self, ranks: Learners, on_host: Group, device: torch.device, process_group: distributed.ProcessGroup | None
     ) -> None:
-        self.ranks, self._on_host, self._process_group = ranks, on_host, process_group
+        self.ranks = ranks
+        self._on_host = on_host
+        self._process_group = process_group
         if ranks.group.uses_mpi:
             self.group = connect_gpus(ranks, device)
         else:
@@ -74,7 +76,8 @@ class LearnerGradients:
         self._fresh: set[int] = set()  # ids of the parameters that this backward pass has given gradients
         self._averaged: set[int] = set()  # of those whose gradients are averaged
         self._consumed: set[int] = set()  # and of those whose gradients a step has used
-        self._pass, self._loss = -1, 0.0
+        self._pass = -1
+        self._loss = 0.0
         if self.group is not self.group.on_host:  # NCCL warns of a communicator that is left open
             processes.at_orderly_exit(self.group.free)
 
@@ -111,7 +114,8 @@ class LearnerGradients:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Inside the block a rank may run backward passes alone."""
-        before, self._is_paused = self._is_paused, True
+        before = self._is_paused
+        self._is_paused = True
         try:
             yield
         finally:
@@ -150,7 +154,8 @@ class LearnerGradients:
                 backward.call_at_end(self._after_backward)
 
     def _after_backward(self) -> None:
-        fresh, self._fresh = self._fresh, set()
+        fresh = self._fresh
+        self._fresh = set()
         used = [model for model, ids in self._ddp.items() if ids & fresh]
         for model in (model for model in used if model.is_reducing):
             self._averaged |= self._ddp[model]
@@ -198,7 +203,8 @@ class LearnerGradients:
     def _sync(
         self, phase: Phase, local: set[int], optimizer: Optimizer | None = None, update: bool = True
     ) -> RankStatus:
-        index, has_batch = list(self._models).index(optimizer) if optimizer else -1, not self._has_joined
+        index = list(self._models).index(optimizer) if optimizer else -1
+        has_batch = not self._has_joined
         lr = float(optimizer.param_groups[0].get("lr") or 0) if optimizer and phase is Phase.UPDATE else 0
         own = RankStatus(
             -phase, phase, index, is_stepping=has_batch and phase >= Phase.STEP, has_joined=self._has_joined,
@@ -221,7 +227,8 @@ class LearnerGradients:
                 return status
 
     def _average(self, local: set[int]) -> None:
-        parameters, has_batch = self._parameters(), not self._has_joined
+        parameters = self._parameters()
+        has_batch = not self._has_joined
         # One all-reduce carries all counts: a row for the ranks with batches and their loss, and one for each parameter
         own_kinds = zip(parameters, gradient_kinds(parameters, has_batch), strict=True)
         rows = [(1, self._loss, 0) if has_batch else (0, 0, 0), *((id(p) in local, *kind) for p, kind in own_kinds)]

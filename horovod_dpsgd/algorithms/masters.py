@@ -35,10 +35,12 @@ class Masters:
 
     def find(self, parameters: Iterable[Tensor]) -> tuple[dict[Optimizer, Place], dict[int, tuple[Tensor, Tensor]]]:
         """Return the copies' places, and the new `of`. The parameters must be as the optimizer has left them."""
-        all_narrow, places = list(filter(is_narrow, parameters)), dict(self._places)
+        all_narrow = list(filter(is_narrow, parameters))
+        places = dict(self._places)
         found: dict[int, tuple[Tensor, Tensor]] = {}
         for member in members_of(self._optimizer):
-            held, known = set(parameters_of(member)), places.get(member)
+            held = set(parameters_of(member))
+            known = places.get(member)
             narrow = [p for p in all_narrow if p in held]
             by_place: defaultdict[Place, list[tuple[Tensor | None, Tensor]]] = defaultdict(list)
             for place, owner, t in tensors_in(member) if narrow else ():

@@ -81,7 +81,8 @@ def _hash(words: Tensor) -> Tensor:
     keys = _keys(words.device)
     if len(words) <= ROW:
         return (words * keys[: len(words)]).sum(0, keepdim=True)
-    rows, rest = words.unfold(0, ROW, ROW), words[len(words) // ROW * ROW :]
+    rows = words.unfold(0, ROW, ROW)
+    rest = words[len(words) // ROW * ROW :]
     # The products take twice the memory of a part. Those of a CPU stay in its cache, and a GPU has few launches
     parts = rows.split(4) if words.is_cpu else rows.chunk(min(16, len(words) // MIN_SCRATCH + 1))
     products = keys.new_empty(parts[0].shape)

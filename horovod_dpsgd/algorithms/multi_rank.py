@@ -42,7 +42,9 @@ class Replicated(Replica):
     ) -> None:
         super().__init__(optimizer, model, learners)
         (own,) = (ranks for ranks in members if learners.rank in ranks)
-        self.rank, self.size, self.topology_suffix = own.index(learners.rank), len(own), f" of {len(own)} ranks each"
+        self.rank = own.index(learners.rank)
+        self.size = len(own)
+        self.topology_suffix = f" of {len(own)} ranks each"
         self.state_key = f"share {self.rank} of {self.size}"
         self.counterparts = learners.counterparts([ranks[self.rank] for ranks in members])
         self.updated_by: int | None = None
@@ -63,7 +65,8 @@ class Replicated(Replica):
 
     def own_part(self, parameters: FlatParameters) -> tuple[FlatParameters, list[Tensor]]:
         """Cut the weights into an equal row for each rank. The part consists of views of this rank's row."""
-        self._parameters, line = parameters, ALIGNMENT // parameters.dtype.itemsize
+        self._parameters = parameters
+        line = ALIGNMENT // parameters.dtype.itemsize
         length = -(-parameters.numel // (self.size * line)) * line
         # By rank: the index of a parameter, and its elements in the order of memory
         self._cuts: list[list[tuple[int, slice]]] = [[] for _ in range(self.size)]
@@ -105,7 +108,8 @@ class Replicated(Replica):
     @timeline.section("waiting_for_partners")
     def _broadcast(self, parts: dict[int, list[Tensor]]) -> None:
         """Overwrite each part of the weights with that of the rank under which it is listed."""
-        whole, group = self._parameters, self.gradients.group
+        whole = self._parameters
+        group = self.gradients.group
         with group.in_sequence(self.gradients.wait) as finish:
             for root, tensors in parts.items():
                 for flat in in_buckets(tensors, scratch_elements(whole.nbytes, whole.dtype), whole.dtype, group.device):

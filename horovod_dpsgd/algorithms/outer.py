@@ -41,7 +41,8 @@ class OuterUpdate:
     @torch.no_grad()
     def set_parameters(self, parameters: FlatParameters) -> None:
         """Continue with more parameters. The first round of the new ones begins with their current weights."""
-        known, state = dict(zip(self._weights, self._starts, strict=True)), self._optimizer.state
+        known = dict(zip(self._weights, self._starts, strict=True))
+        state = self._optimizer.state
         known = {p: start for p, start in known.items() if (p.shape, p.dtype) == (start.shape, start.dtype)}
         self.restart(parameters)
         self._starts[:] = [known.get(p, start) for p, start in zip(self._weights, self._starts, strict=True)]
@@ -51,7 +52,8 @@ class OuterUpdate:
     @torch.no_grad()
     def step(self) -> None:
         """Apply the outer update at the end of a round, when the weights are mixed."""
-        replaced, self.loaded = set(map(id, self.loaded)), []
+        replaced = set(map(id, self.loaded))
+        self.loaded = []
         for start, weights in zip(self._starts, self._weights, strict=True):
             if id(weights) in replaced:
                 start.copy_(weights)

@@ -34,13 +34,17 @@ class Replica:
     topology_suffix: what results and saved states add to the name of the topology.
     """
 
-    rank, size, is_sharded = 0, 1, False
+    rank = 0
+    size = 1
+    is_sharded = False
     state_key: str | None = None
     topology_suffix = ""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners) -> None:
         self.optimizer = self.script_optimizer = optimizer
-        self.model, self.learners, self.counterparts = model, learners, learners
+        self.model = model
+        self.learners = learners
+        self.counterparts = learners
 
     # The weights
 

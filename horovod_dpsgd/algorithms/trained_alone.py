@@ -25,7 +25,8 @@ class TrainedAlone:
     """
 
     def __init__(self, can_reorder: bool) -> None:
-        self.steps, self._can_reorder = 0, can_reorder
+        self.steps = 0
+        self._can_reorder = can_reorder
         self._has_warned = False
 
     @property

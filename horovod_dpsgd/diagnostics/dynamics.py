@@ -60,7 +60,8 @@ def measure(
 
     Weights, p.grad and the random state do not change. Dropout has the same masks at w_j, at w_a and in the step.
     """
-    learners, parameters = algorithm.learners, algorithm.parameters
+    learners = algorithm.learners
+    parameters = algorithm.parameters
 
     def own_gradient(part: Batch) -> Tensor:
         return gradient(parameters, loss(part)).double()
@@ -165,7 +166,8 @@ def _equation_5(
     algorithm: Algorithm, loss: Loss, train_shard: Iterable[Batch], own_deviation: Tensor, lr: float, sampled: bool
 ) -> Numbers:
     """Return the right side of eq. 5. The model must be at w_a. own_deviation: w_j - w_a of this learner j."""
-    learners, parameters = algorithm.learners, algorithm.parameters
+    learners = algorithm.learners
+    parameters = algorithm.parameters
     first, *more = islice(train_shard, 2)
     with same_draws(parameters):
         single = None if more else _hessian(algorithm, loss, first)  # the graph of one batch fits into memory

@@ -42,7 +42,9 @@ class SampleMean:
 
     def __init__(self, learners: Learners, numel: int, device: torch.device, sampled: bool) -> None:
         groups = groups_per_learner(learners.size) if sampled else 1
-        self.learners, self.sampled, self._added = learners, sampled, 0
+        self.learners = learners
+        self.sampled = sampled
+        self._added = 0
         self._sums = torch.zeros(groups, numel, dtype=torch.float64, device=device)
         self._samples = torch.zeros(groups, dtype=torch.float64)
 

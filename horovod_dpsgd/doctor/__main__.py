@@ -80,11 +80,13 @@ class Report:
 def examine_elastic(args: argparse.Namespace) -> int:
     """Train in one mode, since an elastic learner has only one optimizer. Returns the exit status. Collective."""
     os.environ.pop("DPSGD_MIN_LEARNERS", None)  # wait for all places: a latecomer's gradient would not count
-    job, ranks = dpsgd.init(), ranks_per_learner()
+    job = dpsgd.init()
+    ranks = ranks_per_learner()
     device = "cuda" if torch.cuda.is_available() and not (args.against_cpu and job.rank // ranks % 2) else "cpu"
     use_device(job, device)
     options = {"compression": args.compression if args.compression > 1 else "none", "asynchronous": args.asynchronous}
-    report, nbytes = Report(job.rank == 0), min(args.model_size or TRAINED, EXCHANGED)
+    report = Report(job.rank == 0)
+    nbytes = min(args.model_size or TRAINED, EXCHANGED)
     report.add(*check_training("elastic job", nbytes, device, ranks, repeat=False, **options))
     job.mean_of(0)  # a rank that fails would end rank 0 before it has printed
     return BAD_INPUT if report.failed else 0  # after status 1 the learners would be restarted
@@ -124,7 +126,8 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
         return
     from mpi4py import MPI
 
-    library, rdma = MPI.Get_library_version(), any(map(os.path.exists, RDMA_DEVICES))
+    library = MPI.Get_library_version()
+    rdma = any(map(os.path.exists, RDMA_DEVICES))
     levels = {MPI.THREAD_SINGLE: "single", MPI.THREAD_FUNNELED: "funneled", MPI.THREAD_SERIALIZED: "serialized"}
     level = levels.get(MPI.Query_thread(), "multiple")
     use_threads(learners)

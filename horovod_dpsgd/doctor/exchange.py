@@ -38,7 +38,8 @@ def check_exchange(learners: Learners, nbytes: int, device: str) -> list[Finding
     errors = learners.gather(float((parameters.parameters[0].detach() - expected).abs().max()))
     if wrong := [rank for rank, error in enumerate(errors) if not error <= TOLERANCE]:
         return [Finding("FAIL", "exchange", f"by {_way(exchange)}: the weights of learners {wrong} differ from eq. 2")]
-    slowest, size = max(learners.gather(statistics.median(seconds))), parameters.nbytes
+    slowest = max(learners.gather(statistics.median(seconds)))
+    size = parameters.nbytes
     advice = ""
     if isinstance(exchange, gossip.HostMemoryExchange):
         advice = "NCCL needs torchrun, and a GPU for each learner" if device == "cuda" else exchange.window.problem

@@ -8,7 +8,9 @@ from dataclasses import dataclass
 from itertools import chain
 
 MESSAGE_BYTES = 4 * 2**20  # the size of the message that shows whether messages progress
-WORLD_WINDOW, OTHER_TRANSPORT = "AD-PSGD window", "other transport"  # titles of findings
+# Titles of findings
+WORLD_WINDOW = "AD-PSGD window"
+OTHER_TRANSPORT = "other transport"
 # Open MPI's parameters. osc/rdma is far faster than osc/ucx (open-mpi/ompi#10573), but in version 4 only UCX works
 OVER_TCP = {"pml": "ob1", "osc": "^ucx"}
 OVER_TCP_BEFORE_5 = {"osc": "sm,ucx", "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
@@ -54,7 +56,9 @@ def parse_library(text: str) -> tuple[str, str]:
 
 
 def judge_launch(everyone: Sequence[Facts]) -> Finding:
-    n, hosts, nodes = len(everyone), Counter(f.host for f in everyone), len({f.node for f in everyone})
+    n = len(everyone)
+    hosts = Counter(f.host for f in everyone)
+    nodes = len({f.node for f in everyone})
     detail = f"{n} on {len(hosts)} host{'s' * (len(hosts) > 1)} ({places(hosts)}), {nodes} node{'s' * (nodes > 1)}"
     if nodes > len(hosts):
         return Finding("warn", "learners", detail + ": some on one host do not share memory (containers?)")
@@ -64,7 +68,8 @@ def judge_launch(everyone: Sequence[Facts]) -> Finding:
 def judge_cores(everyone: Sequence[Facts]) -> Finding:
     problems = []
     for host, learners in Counter(f.host for f in everyone).items():
-        cores, cpus = cores_of(host, everyone), cpus_of(host, everyone)
+        cores = cores_of(host, everyone)
+        cpus = cpus_of(host, everyone)
         machine = next(f.machine_cores for f in everyone if f.host == host)
         if cpus < learners:
             problems.append(f"{host} is over-subscribed, {learners} learners on {cpus:.3g} cores: correct, but slow")
@@ -192,8 +197,10 @@ def flags(library: str, hosts: Sequence[str], cores: int, env: Collection[str], 
     hosts: the host of each learner; cores: per learner; env: names of the variables that the other hosts need.
     """
     family, numbers, _ = _numbered(library)
-    slots, n = Counter(hosts), len(hosts)
-    is_open_mpi, several_hosts = family == "Open MPI", len(slots) > 1
+    slots = Counter(hosts)
+    n = len(hosts)
+    is_open_mpi = family == "Open MPI"
+    several_hosts = len(slots) > 1
     on = places(slots) if several_hosts else f"localhost:{n}"
     where, nodefile, plugin = (f"-H {on}", "--hostfile", "pmix") if is_open_mpi else (f"-hosts {on}", "-f", "pmi2")
     options = ["--bind-to none --map-by slot", *["--allow-run-as-root"] * root] if is_open_mpi else []

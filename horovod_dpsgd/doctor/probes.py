@@ -34,8 +34,10 @@ def collect(learners: Learners) -> Facts:
     versions |= {name: found for name in ("torch", "mpi4py", "numpy", "horovod") if (found := installed.version(name))}
     if learners.group.uses_mpi:
         versions["MPI"] = " ".join(findings.parse_library(learners.group.name))
-    host, node = learners.hosts[learners.rank], learners.node_of[learners.rank]
-    cores, quota = frozenset(os.sched_getaffinity(0)), min(cgroups.cpu_quotas().values(), default=math.inf)
+    host = learners.hosts[learners.rank]
+    node = learners.node_of[learners.rank]
+    cores = frozenset(os.sched_getaffinity(0))
+    quota = min(cgroups.cpu_quotas().values(), default=math.inf)
     gpus = frozenset(map(gpu_name, range(torch.cuda.device_count())))
     return Facts(host, node, cores, os.cpu_count() or 1, gpus, versions, quota)
 
@@ -47,7 +49,8 @@ def attempt(
 
     If it hangs, the job ends with a message.
     """
-    problem, results = "", []
+    problem = ""
+    results = []
 
     def on_timeout() -> None:
         time.sleep(0 if problem else 1 + (learners.rank > 0))  # a learner that knows the problem should print it first
@@ -88,7 +91,9 @@ def check_memory(learners: Learners, model: int, is_explicit: bool) -> Finding:
 
 def check_message(learners: Learners, seconds: float) -> list[Finding]:
     """Time a message to learner 0 from a learner on another node, which computes for `seconds` meanwhile."""
-    engine, sender, elapsed = ProgressEngine(learners), learners.node_of.index(1), 0.0
+    engine = ProgressEngine(learners)
+    sender = learners.node_of.index(1)
+    elapsed = 0.0
     weights = torch.zeros(MESSAGE_BYTES // 4)
     learners.barrier("the doctor's message")
     if learners.rank == sender:

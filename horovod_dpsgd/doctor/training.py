@@ -16,12 +16,15 @@ import horovod_dpsgd as dpsgd
 from horovod_dpsgd.doctor.findings import Finding, human
 from horovod_dpsgd.system.processes import is_elastic
 
-STEPS, PLAIN_STEPS = 40, 6  # with and without options. A compressed exchange averages only a share of the weights
+STEPS = 40  # with options, since a compressed exchange averages only a share of the weights
+PLAIN_STEPS = 6  # without options
 TENSORS = 16
 PAUSE = 0.05  # seconds between asynchronous steps, in which a slower partner can answer
 MAX_LEFT = 0.9  # of the distance between the learners. Compressed exchanges of many learners mix slowly
 MAX_ROUNDING = 0.25  # of a mean by codes, relative to the learners' distance from it
-MAX_DRIFT, MAX_DIFFERENCE = 1e-4, 1e-2  # of weights of size 1. Rounding can move a compressed number by a whole level
+# of weights of size 1. Rounding can move a compressed number by a whole level
+MAX_DRIFT = 1e-4
+MAX_DIFFERENCE = 1e-2
 
 
 class Model(nn.Module):
@@ -40,7 +43,8 @@ class Model(nn.Module):
 
 def check_training(title: str, nbytes: int, device: str, ranks: int, repeat: bool, **options: Any) -> list[Finding]:
     """Train learners of `ranks` ranks with `options`. repeat: also on the CPU, with a second optimizer. Collective."""
-    job, (learner, rank) = dpsgd.init(), divmod(dpsgd.rank(), ranks)
+    job = dpsgd.init()
+    (learner, rank) = divmod(dpsgd.rank(), ranks)
     noise = torch.randn(TENSORS, max(nbytes // 4 // TENSORS, 2**12), generator=torch.Generator().manual_seed(learner))
     gradient = noise + 2 * rank - (ranks - 1)  # these offsets cancel only if the learner averages its gradients
     train = partial(_train, gradient, STEPS if options else PLAIN_STEPS, options | {"ranks_per_learner": ranks})
@@ -49,12 +53,16 @@ def check_training(title: str, nbytes: int, device: str, ranks: int, repeat: boo
         return float(job.mean_of(float((first - second).square().mean())) ** 0.5)
 
     own, averaged, cost = train(device)
-    expected, mean = job.mean(-noise), job.mean(own)
-    before, after, drift = distance(-noise, expected), distance(own, expected), distance(mean, expected)
+    expected = job.mean(-noise)
+    mean = job.mean(own)
+    before = distance(-noise, expected)
+    after = distance(own, expected)
+    drift = distance(mean, expected)
     detail = f"on {device}: the mean is off by {drift:.1g}, the distance to it goes from {before:.2f} to {after:.2f}"
     is_right = drift <= MAX_DRIFT and after <= MAX_LEFT * before + MAX_DRIFT
     if (rounding := distance(averaged, mean)) > MAX_ROUNDING * after * ("compression" in options) + MAX_DRIFT:
-        is_right, detail = False, f"{detail}, averaged() is off by {rounding:.1g}"
+        is_right = False
+        detail = f"{detail}, averaged() is off by {rounding:.1g}"
     if repeat:
         difference = distance(own, train("cpu")[0])
         is_right &= difference <= MAX_DIFFERENCE
@@ -65,11 +73,14 @@ def check_training(title: str, nbytes: int, device: str, ranks: int, repeat: boo
 
 def _train(gradient: Tensor, steps: int, options: dict[str, Any], device: str) -> tuple[Tensor, Tensor, str]:
     """Return this learner's last weights, the learners' mean, and what a step has cost in words."""
-    model, gradient = Model(gradient.shape[1]).to(device), gradient.to(device, copy=True)
+    model = Model(gradient.shape[1]).to(device)
+    gradient = gradient.to(device, copy=True)
     optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model, **options)
-    seconds, cpu_seconds = [], []
+    seconds = []
+    cpu_seconds = []
     while optimizer.steps_taken < steps:
-        start, cpu_start = time.perf_counter(), time.process_time()
+        start = time.perf_counter()
+        cpu_start = time.process_time()
         optimizer.zero_grad()
         model(gradient).backward()
         optimizer.step()

@@ -42,7 +42,9 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount
 PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
 KILLED = (-signal.SIGKILL, -signal.SIGTERM)
 HEALTHY_AFTER = 600.0  # seconds of uptime, after which earlier failures are forgotten
-FIRST_PAUSE, LONGEST_PAUSE = 0.5, 60.0  # seconds before the replacement of a learner that was killed as it started
+# Seconds before the replacement of a learner that was killed as it started
+FIRST_PAUSE = 0.5
+LONGEST_PAUSE = 60.0
 POLL_INTERVAL = 0.05  # seconds
 STOPPING = {signal.SIGTERM: signal.SIGTERM, signal.SIGINT: signal.SIGTERM, signal.SIGUSR2: signal.SIGUSR2}  # sent as
 
@@ -51,19 +53,23 @@ class Slot:
     """One learner on this host, and its replacements. restart_at: when the next one starts, while there is none."""
 
     def __init__(self, start: Callable[[bool], LearnerProcesses], needs_store: bool) -> None:
-        self._start, self.learner = start, start(needs_store)
-        self._failures, self._pause = 0, 0.0
+        self._start = start
+        self.learner = start(needs_store)
+        self._failures = 0
+        self._pause = 0.0
         self.restart_at: float | None = None
 
     def poll(self) -> bool:
         """Start the next learner if its time has come. Returns whether a learner has just ended."""
         if self.restart_at is not None and time.monotonic() >= self.restart_at:
-            self.learner, self.restart_at = self._start(self.learner.needs_store), None
+            self.learner = self._start(self.learner.needs_store)
+            self.restart_at = None
         return self.restart_at is None and self.learner.poll()
 
     def replace(self, max_restarts: int) -> str | None:
         """Plan a replacement for the learner that has ended, if it may have one. Returns the plan in words."""
-        learner, status = self.learner, self.learner.status
+        learner = self.learner
+        status = self.learner.status
         is_young = time.monotonic() - learner.started < HEALTHY_AFTER
         self._failures = (self._failures if is_young else 0) + (status not in KILLED)
         if status in (BAD_INPUT, options.CUT_OFF) or learner.stopped_on_request() or self._failures > max_restarts:
@@ -85,7 +91,9 @@ def main() -> int:
     if args.hosts or args.attach:
         return _remote_job(parser, args).supervise(received)
     _complete(parser, args)
-    path, size, slots = os.environ.pop(records.FILE_VARIABLE, "") or records.create_file(), args.ranks_per_learner, []
+    path = os.environ.pop(records.FILE_VARIABLE, "") or records.create_file()
+    size = args.ranks_per_learner
+    slots = []
     for index, gpus in enumerate(args.gpus):
         ranks = [_environment(args, index, rank) | gpus for rank in range(size)]
         slots.append(Slot(partial(LearnerProcesses, args.command, ranks, path), needs_store=size > 1))
@@ -96,7 +104,9 @@ def main() -> int:
 
 def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.Namespace) -> int:
     """Replace learners until the job has ended, or none is left. received: signals. Returns the exit status."""
-    failure, has_finished, is_done = 0, False, False
+    failure = 0
+    has_finished = False
+    is_done = False
     needed = max(args.min_learners or args.learners, args.quorum or 1) if args.places == args.learners else 0
     while slots:
         time.sleep(POLL_INTERVAL)
@@ -109,7 +119,9 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
         is_done |= bool(args.done) and os.path.exists(args.done)
         slots = [slot for slot in slots if slot.restart_at is None or not is_done]
         for slot in [slot for slot in slots if slot.poll()]:
-            pid, status, record = slot.learner.pid, slot.learner.status, slot.learner.record
+            pid = slot.learner.pid
+            status = slot.learner.status
+            record = slot.learner.record
             if status == 0 and not record.get(records.FOUND_JOB):
                 failure = 1
                 say(f"process {pid} ended without joining the job: it has not trained with DecentralizedOptimizer")
@@ -304,7 +316,8 @@ def _complete(p: OneLineParser, args: argparse.Namespace) -> None:
         p.error("-x, --ssh-port and --ssh-identity-file need -H or --hostfile")
     if args.meet and not args.places:
         p.error("--meet needs --places: the most learners on all hosts together")
-    args.places, args.ranks_per_learner = args.places or args.learners, args.ranks_per_learner or 1
+    args.places = args.places or args.learners
+    args.ranks_per_learner = args.ranks_per_learner or 1
     if args.places == args.learners:
         args.first_place = args.first_place or 0
     if (most := max((args.first_place or 0) + args.learners, args.min_learners or 0, args.quorum or 0)) > args.places:

@@ -36,8 +36,11 @@ STATE_BYTES = 128  # the state is overwritten in place, which a full disk allows
 RENDEZVOUS_HOSTS = 4  # the number of other hosts that a new learner asks for the job
 POLL_INTERVAL = 0.1  # seconds
 HEARTBEAT_INTERVAL = 2.0  # seconds. Through a shared connection (ControlMaster) ssh sends no keep-alives of its own
-STARTING, TRAINING = b"\0", b"\1"  # the heartbeats, before and after a learner of this host has begun to train
-SECRET, VARIABLES = "secret", "variables.json"  # in the job's folder on the host that has started it
+STARTING = b"\0"  # the heartbeat before a learner of this host has begun to train
+TRAINING = b"\1"  # the heartbeat from then on
+# in the job's folder on the host that has started it
+SECRET = "secret"
+VARIABLES = "variables.json"
 # These differ between any two shells
 SHELL_VARIABLES = re.compile(r"_|PWD|SHLVL|SHELL|TERM|MAIL|PS1|LS_COLORS|LANG|LC_.*")
 

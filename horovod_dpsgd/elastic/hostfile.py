@@ -42,7 +42,8 @@ def first_slots(slots: dict[str, int], processes: int) -> dict[str, int]:
 def _slots(entries: Iterable[str]) -> dict[str, int]:
     slots: dict[str, int] = {}
     for entry in filter(None, map(str.strip, entries)):
-        match, keys = ENTRY.fullmatch(entry), dict(re.findall(r"([\w-]+)\s*=\s*(\S+)", entry))
+        match = ENTRY.fullmatch(entry)
+        keys = dict(re.findall(r"([\w-]+)\s*=\s*(\S+)", entry))
         if not match or keys.keys() - SLOT_KEYS:
             raise argparse.ArgumentTypeError(f"{entry!r:.80} is not HOST, HOST:SLOTS or 'HOST slots=SLOTS'")
         name = re.sub(r"[][]", "", match["name"])

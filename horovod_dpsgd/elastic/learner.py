@@ -29,7 +29,9 @@ class LearnerProcesses:
     """
 
     def __init__(self, command: list[str], ranks: list[dict[str, str]], records: str, needs_store: bool) -> None:
-        self.started, self.record, self.needs_store = time.monotonic(), Record.new(records), needs_store
+        self.started = time.monotonic()
+        self.record = Record.new(records)
+        self.needs_store = needs_store
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
         variables = {
             "DPSGD_RECORD": self.record.name,
@@ -49,8 +51,10 @@ class LearnerProcesses:
         # SIGUSR1 would kill a rank that has no handler yet
         start = partial(launching.start, command, (signal.SIGUSR1,), start_new_session=not self._keeps_terminal)
         self._ranks = [start(env=environment | variables) for environment in ranks]
-        self._processes, self._signals = list(self._ranks), set[int]()
-        self.status, self.pid = 0, self._ranks[0].pid
+        self._processes = list(self._ranks)
+        self._signals = set[int]()
+        self.status = 0
+        self.pid = self._ranks[0].pid
 
     def send_signal(self, number: int) -> None:
         self._signals.add(number)
@@ -70,7 +74,8 @@ class LearnerProcesses:
             self.needs_store = True
         if (failed := [process for process in self._processes if process.poll()]) and not self.status:
             first = min(failed, key=lambda process: process.returncode == 1)  # 1 may follow from another rank's exit
-            self.status, self.pid = first.returncode, first.pid
+            self.status = first.returncode
+            self.pid = first.pid
         if all(rank.returncode is not None for rank in self._ranks) or (self.status and not self.stopped_on_request()):
             self.kill()  # at once, because other learners wait for this one
             return True

@@ -50,7 +50,8 @@ def create_job(args: argparse.Namespace, port: int) -> str:
     if uneven := [name for name in slots if slots[name] % ranks]:
         raise UserError(f"--ranks-per-learner {ranks} does not divide the {slots[uneven[0]]} slots of {uneven[0]}")
     learners = {name: number // ranks for name, number in slots.items()}
-    places, job = sum(learners.values()), time.strftime("%m%d-%H%M-") + secrets.token_hex(3)
+    places = sum(learners.values())
+    job = time.strftime("%m%d-%H%M-") + secrets.token_hex(3)
     if (needed := max(args.min_learners or places, args.quorum or 1)) > places:
         raise UserError(f"{needed} learners do not fit into {places} places: a learner has {ranks} rank(s)")
     variables = _forwarded_variables(args.variables)
@@ -65,7 +66,8 @@ def create_job(args: argparse.Namespace, port: int) -> str:
     words = [f"--{key.replace('_', '-')}={value}" for key, value in shared.items() if value is not None]
     words += [*["--no-encrypt"] * args.no_encrypt, *["-m"] * args.module, args.script, *args.arguments]
     gpus = {name: value for name, value in os.environ.items() if GPU_CHOICE.fullmatch(name) and name not in variables}
-    addresses, hosts = _addresses(list(routes.values()), port), []
+    addresses = _addresses(list(routes.values()), port)
+    hosts = []
     named = [word.partition("=")[0] for word in args.variables]
     for index, name in enumerate(slots):
         own = [f"--learners={learners[name]}", f"--first-place={sum(list(learners.values())[:index])}"]

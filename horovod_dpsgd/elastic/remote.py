@@ -22,7 +22,9 @@ from horovod_dpsgd.system import launching, memory_files
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
 STOPPED = "stopped"  # a file in the job's folder
-FIRST_PAUSE, LONGEST_PAUSE = 1.0, 15.0  # seconds between two attempts to reach a host
+# Seconds between two attempts to reach a host
+FIRST_PAUSE = 1.0
+LONGEST_PAUSE = 15.0
 SILENCE = 20.0  # seconds without a heartbeat, after which a host is lost
 LOGIN_TIMEOUT = 60.0  # seconds until the first heartbeat. Python starts slowly from a network file system
 REFUSAL_GRACE = 10.0  # seconds from one host's refusal to the stop, in which the others can print their own reasons
@@ -37,15 +39,22 @@ class Host:
     """
 
     def __init__(self, name: str, learners: int, command: list[str], request: list[Any]) -> None:
-        self.name, self.learners, self._command, self.request = name, learners, command, LaunchRequest(*request)
+        self.name = name
+        self.learners = learners
+        self._command = command
+        self.request = LaunchRequest(*request)
         self.process: Any = None
         self.is_attached = self.was_reached = self.has_begun = self._avoids_master = False
         self.problem: str | None = None
-        self.retry_at, self._pause, self._offset = 0.0, 0.0, 0
+        self.retry_at = 0.0
+        self._pause = 0.0
+        self._offset = 0
 
     def connect(self, variables: dict[str, str] | None) -> None:
         """Start an agent. variables: for a new launcher; None if none may be started."""
-        self._errors, self._rest, self.is_attached = memory_files.create("ssh"), b"", False
+        self._errors = memory_files.create("ssh")
+        self._rest = b""
+        self.is_attached = False
         self._sent: dict[str, object] = {}
         self._unsent, self._errors_seen, self._heard_at = b"", 0, time.monotonic()
         command = ["ssh", ssh.WITHOUT_MASTER, *self._command[1:]] if self._avoids_master else self._command
@@ -84,7 +93,10 @@ class Host:
             elif line.startswith(ATTACHED.encode()):  # what comes before it is from the login shell
                 if self.problem:
                     say(f"{self.name} is back")
-                self._offset, self.is_attached, self.was_reached, self.problem = int(line.split()[-1]), True, True, None
+                self._offset = int(line.split()[-1])
+                self.is_attached = True
+                self.was_reached = True
+                self.problem = None
         return None if data else self._close()
 
     def check_heartbeat(self, has_output: bool) -> tuple[int, str] | None:
@@ -104,7 +116,8 @@ class Host:
 
     def _close(self) -> tuple[int, str]:
         with self.process as process, open(self._errors, "rb") as file:
-            status, self.process = process.wait(), None
+            status = process.wait()
+            self.process = None
             file.seek(0)
             errors = file.read().translate(None, agent.STARTING + agent.TRAINING).decode(errors="replace")
         if refusal := ssh.refusal(errors):
@@ -126,14 +139,17 @@ class RemoteJob:
     """
 
     def __init__(self, name: str, is_new: bool = False) -> None:
-        self._name, self._folder, self._is_new = name, job_folder(name), is_new
+        self._name = name
+        self._folder = job_folder(name)
+        self._is_new = is_new
         if not (self._folder / PLAN).is_file():
             raise UserError(f"no job {name} was started from this host: {self._folder.parent} lists those that were")
         self._plan = json.loads((self._folder / PLAN).read_text())
         self._hosts = [Host(**each) for each in self._plan["hosts"]]
         self._statuses: list[int] = []  # of the hosts that have ended for good
         self._missing: dict[str, str] = {}  # those of them that have not reached the job's end, and why
-        self._stopped_by, self._has_begun = 0, False
+        self._stopped_by = 0
+        self._has_begun = False
         self._refused_at: float | None = None  # when a host that the job needs has refused its input
         # Up to version 0.5 the plan itself held the variables
         self._variables: dict[str, str] | None = {} if "DPSGD_SECRET" in self._hosts[0].request.variables else None

@@ -34,7 +34,9 @@ class Block:
     """Consecutive pieces of parameters, which are the elements [start, stop) of the flat buffer, with its padding."""
 
     def __init__(self, start: int, stop: int, pieces: Sequence[Piece]) -> None:
-        self.start, self.stop, self.pieces = start, stop, pieces
+        self.start = start
+        self.stop = stop
+        self.pieces = pieces
         self.weights = [piece.weights for piece in pieces]
 
     def of(self, flat: Tensor) -> list[Tensor]:
@@ -75,9 +77,11 @@ class Blocks:
         sizes = [stop - start for start, stop in pairwise([*layout.offsets, layout.numel])]
         # The memory of such a parameter is in another order than the flat buffer, so it is only used as a whole
         uncut = [not has_strides(p, strides) for p, strides in zip(layout.parameters, layout.strides, strict=True)]
-        blocks, stop = [], 0
+        blocks = []
+        stop = 0
         for parts in cut(sizes, -(-self.size // line) * line, uncut):
-            start, pieces = stop, []
+            start = stop
+            pieces = []
             for index, first, size in parts:
                 p = layout.parameters[index].detach()
                 weights = p if uncut[index] else p.as_strided((p.numel(),), (1,))[first : first + size]

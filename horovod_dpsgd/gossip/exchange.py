@@ -75,7 +75,8 @@ class Exchange(ABC):
         self.codec = compressed if isinstance(compressed, Codec) else CopyCodec(parameters, compressed)
         self.ahead = ahead and not delay
         self.delay = delay
-        self._blocks, self._rounding = Blocks(parameters), Rounding(parameters)
+        self._blocks = Blocks(parameters)
+        self._rounding = Rounding(parameters)
         self._on_device: Tensor | None = None  # the message on the GPU, if it is published in host memory
         self._staging = Staging(parameters.device)
         self._allocate()
@@ -123,7 +124,9 @@ class Exchange(ABC):
 
     def postpone(self) -> None:
         """Send nothing more for this step. If it is mixed later, changes of the weights until then are kept."""
-        self._published, self._copied_at, self.is_unchanged = self.step, None, False
+        self._published = self.step
+        self._copied_at = None
+        self.is_unchanged = False
 
     def keep_changed_weights(self) -> bool:
         """Return whether the weights were published for this step, and have been changed since by more than rounding.

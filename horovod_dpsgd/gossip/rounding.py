@@ -23,7 +23,8 @@ class Rounding:
     """
 
     def __init__(self, parameters: FlatParameters) -> None:
-        self._dtype, self._scratch = parameters.dtype, scratch_elements(parameters.nbytes // 2, torch.float32)
+        self._dtype = parameters.dtype
+        self._scratch = scratch_elements(parameters.nbytes // 2, torch.float32)
         self._ranges: list[tuple[int, int, torch.dtype]] = []  # of consecutive parameters with the same 16-bit dtype
         stops = [*parameters.offsets[1:], parameters.numel]
         for p, start, stop in zip(parameters.parameters, parameters.offsets, stops, strict=True):
@@ -81,5 +82,6 @@ def group_threshold(member: int, members: int, exchange: int) -> float:
 
 def comes_first(own: Tensor, other: Tensor) -> bool:
     """Return `is_first` for two partners that know nothing but each other's message."""
-    own, other = own.cpu(), other.cpu()
+    own = own.cpu()
+    other = other.cpu()
     return bool(memcmp(own.data_ptr(), other.data_ptr(), own.nbytes) < 0)

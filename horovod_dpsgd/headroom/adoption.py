@@ -42,7 +42,8 @@ class AdoptedOptimizer(DecentralizedOptimizer):
 
     def _step_for_script(self, closure: Call | None = None) -> Any:
         """GradScaler sets `found_inf` and `grad_scale` on the wrapped optimizer, and later deletes them there."""
-        own, wrapped = vars(self), vars(self.optimizer)
+        own = vars(self)
+        wrapped = vars(self.optimizer)
         findings: dict[str, Any] = {name: wrapped.pop(name) for name in ("found_inf", "grad_scale") if name in wrapped}
         own.update(findings, is_in_step=True)
         try:

@@ -58,7 +58,8 @@ def advice(seen: Findings, over: str = "lr") -> tuple[str, str]:
     if not ssgd:
         more = f" DPSGD is stable with a {harder} than SSGD." if seen.limits == "yes" else ""
         return "try", f"Neither trains your script as it is. Try a lower learning rate or a longer warm-up.{more}"
-    is_worse, is_faster = seen.loss > NOTICEABLE, seen.speed is not None and seen.speed >= FASTER
+    is_worse = seen.loss > NOTICEABLE
+    is_faster = seen.speed is not None and seen.speed >= FASTER
     if seen.limits == "yes":
         return "try", (
             f"Try DPSGD if you want a {harder}: it trains at one where SSGD fails. At your current {setting} "
@@ -78,7 +79,8 @@ def advice(seen: Findings, over: str = "lr") -> tuple[str, str]:
 
 def give(search: Search) -> None:
     """Print the answer, and write headroom.json."""
-    runs, seen = search.runs, _findings(search)
+    runs = search.runs
+    seen = _findings(search)
     verdict, reason = advice(seen, runs.options.over)
     for algo in ALGORITHMS:  # the cause may be a fault of the script
         if last_line := next((run.gave_up for run in search.seen[algo][0].values() if run.gave_up), None):
@@ -115,7 +117,8 @@ def change(ssgd: Mapping[int, Outcome], dpsgd: Mapping[int, Outcome]) -> float:
     if not last:
         return 0.0
     first, second = np.concatenate(last, axis=1)
-    difference, size = second - first, abs(np.mean(first))
+    difference = second - first
+    size = abs(np.mean(first))
     noise = 2 * np.std(difference) / math.sqrt(len(difference))
     mean = float(np.mean(difference))
     return mean / float(size) if math.isfinite(mean) and size and abs(mean) > noise else 0.0
@@ -135,7 +138,8 @@ def _speed(search: Search) -> float | None:
 
 
 def _certainty(search: Search, asks_to_act: bool) -> str:
-    runs, seeds = search.runs, len(search.runs.seeds)
+    runs = search.runs
+    seeds = len(search.runs.seeds)
     basis = f"This is based on {runs.steps} steps per run, values {runs.options.factor:g} times apart, and"
     if seeds == 1:
         again = " One seed may mislead: repeat with three, and without --quick, before you act on it."
@@ -153,7 +157,8 @@ def _table(search: Search) -> str:
 
 def _column(search: Search, algo: str) -> dict[str, str]:
     """Return an algorithm's cells, by the names of their rows. Losses are medians over seeds."""
-    seen, limit = search.seen[algo], search.boundaries[algo]
+    seen = search.seen[algo]
+    limit = search.boundaries[algo]
     at = {rung: f"{value:g}" for rung, value in search.runs.values.items()}
     stable = f"none from {at[min(at)]}" if limit.stable is None else at[limit.stable]
     fails = "no limit found" if limit.fails is None else f"{at[limit.fails]} fails"

@@ -106,14 +106,16 @@ class ShortRuns(ABC):
     def _start(self, name: str, command: list[str], **variables: str) -> tuple[int, Path]:
         """Make a run; return its status and its log."""
         say(f"{name} ...")
-        log, began = self.options.output / f"{name}.log", time.monotonic()
+        log = self.options.output / f"{name}.log"
+        began = time.monotonic()
         status = run(command, log, variables)
         self.seconds.append(time.monotonic() - began)
         return status, log
 
     def _claim_output(self, **more: str) -> None:
         """Write the options to the output folder. Raises UserError if the runs in it were made with other options."""
-        output, file = self.options.output, self.options.output / REQUEST
+        output = self.options.output
+        file = self.options.output / REQUEST
         asked = {key: getattr(self.options, key) for key in ("script", "launcher", "steps")}
         asked |= {"arguments": list(self.options.arguments), **more}
         has_runs = file.exists() and any(path != file and path.suffix != ".log" for path in output.iterdir())

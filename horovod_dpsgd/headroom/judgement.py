@@ -62,7 +62,8 @@ def of_recipe(run: Run) -> Outcome:
 
 def of_script(logged: Sequence[float | None], step_seconds: float | None = None, gave_up: str | None = None) -> Outcome:
     losses = [math.nan if loss is None else loss for loss in logged]
-    first, early = losses[0], _median(losses, LAST, 2 * LAST)
+    first = losses[0]
+    early = _median(losses, LAST, 2 * LAST)
     end = math.inf if gave_up else _median(losses, 1 - LAST)
     has_learned = first - end > 0.5 * abs(first) or min(first, early) - end > (1 - AT_CHANCE) * abs(end)
     return Outcome(losses, first, end, has_learned, step_seconds=step_seconds, gave_up=gave_up)

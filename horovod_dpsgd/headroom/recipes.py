@@ -38,7 +38,8 @@ class RecipeRuns(ShortRuns):
     _own_model: Sequence[str] = ()  # the arguments that name the model's file again
 
     def dry_run(self) -> list[str]:
-        over, steps = self.options.over, self.options.steps or "STEPS"
+        over = self.options.over
+        steps = self.options.steps or "STEPS"
         argv = (*OPTIONS[over], "VALUE")
         commands = [self.command(f"{algo}-{over}VALUE-seedSEED", algo, argv, "SEED", steps) for algo in ALGORITHMS]
         then = "# then, for each VALUE and SEED that the search needs, with the recipe that the first run has read:"
@@ -48,7 +49,8 @@ class RecipeRuns(ShortRuns):
         self._claim_output()
         # The pilot always runs: it checks that the recipe has not changed, and tells which model file the user names
         (self.options.output / PILOT / RESULT).unlink(missing_ok=True)
-        options, pilot = self.options, self._run(PILOT, self._pilot())
+        options = self.options
+        pilot = self._run(PILOT, self._pilot())
         base = Baseline(pilot)
         if is_model_file(model := pilot.result["model"]):
             self._own_model = [f"--set=model={json.dumps(model)}"]
@@ -64,7 +66,8 @@ class RecipeRuns(ShortRuns):
 
     def _has_chosen(self) -> bool:
         """Return whether the arguments or their recipe set rescale_updates, or earlier runs were made without it."""
-        arguments, folder = self.options.arguments, Path(self.options.script).parent
+        arguments = self.options.arguments
+        folder = Path(self.options.script).parent
         parser = ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--recipe", default="")
         name = parser.parse_known_args(arguments)[0].recipe

@@ -80,7 +80,8 @@ class ScriptRuns(ShortRuns):
         return of_script(record["losses"], record.get("step_seconds"), stored["gave_up"])
 
     def remarks(self) -> list[str]:
-        remarks, command = [], self.options.command()
+        remarks = []
+        command = self.options.command()
         if is_warming_up(self._first["rates"]):
             remarks.append("The runs ended during the script's warm-up, below its peak rate: increase --steps.")
         if not self.is_speed_comparable:
@@ -106,7 +107,8 @@ class ScriptRuns(ShortRuns):
 
     def _run(self, algo: str, rung: int, seed: int) -> tuple[dict[str, Any], str | None]:
         """Return the learners' record, and the script's last line of output if it stopped early."""
-        options, is_first = self.options, (algo, rung, seed) == PILOT_RUN
+        options = self.options
+        is_first = (algo, rung, seed) == PILOT_RUN
         is_uneven = is_first or self._first["joins"]
         rescales = is_first or self._first.get("rescaled", False)  # a search that is resumed stays as it began
         began = (options.output / REQUEST).stat().st_mtime
@@ -151,7 +153,8 @@ def is_warming_up(rates: Sequence[float]) -> bool:
 
 def _has_diverged(losses: Sequence[float | None]) -> bool:
     """Return whether the loss has risen by more than noise, which would explain why the script failed."""
-    first, last = losses[0], losses[-1]
+    first = losses[0]
+    last = losses[-1]
     return first is not None and (last is None or last - first > abs(first))
 
 

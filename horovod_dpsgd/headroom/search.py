@@ -68,7 +68,8 @@ class Search:
         made = [self._made(algo) for algo in ALGORITHMS if algo not in self.boundaries]  # by unfinished searches
         if not self.runs.seconds or not made:
             return ""
-        mean, seeds = fmean(self.runs.seconds), len(self.runs.seeds)
+        mean = fmean(self.runs.seconds)
+        seeds = len(self.runs.seeds)
         fewest, most = (sum(max(0, limit - done) for done in made) for limit in (2 * seeds, 4 * seeds + 4))
         minutes = f"{fewest * mean / 60:.0f} to {most * mean / 60:.0f} minutes"
         return f" ({mean:.0f} s per run; {fewest} to {most} runs left, {minutes})"
@@ -109,10 +110,12 @@ def _bracket(is_stable: Callable[[int], bool], easiest: int, hardest: int) -> tu
     """
     upwards = is_stable(0)
     end = hardest if upwards else easiest
-    last, stride = 0, 1
+    last = 0
+    stride = 1
     while last != end:
         rung = min(last + stride, end) if upwards else max(last - stride, end)
         if is_stable(rung) != upwards:
             return (last, rung) if upwards else (rung, last)
-        last, stride = rung, 2 * stride
+        last = rung
+        stride = 2 * stride
     return (last, hardest + 1) if upwards else (easiest - 1, last)

@@ -8,7 +8,9 @@ from pathlib import Path
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.processes import TRIAL_VARIABLE
 
-ALGO, TRIAL = "DPSGD_ALGO", TRIAL_VARIABLE  # environment variables
+# Environment variables
+ALGO = "DPSGD_ALGO"
+TRIAL = TRIAL_VARIABLE
 LINE = "optimizer = horovod_dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)"
 ADD_LINE = f"Add `import horovod_dpsgd`, and `{LINE}` after the optimizer is made (docs/ddp.md)"
 NO_STEP = f"no optimizer has trained a model under DistributedDataParallel. {ADD_LINE}"

@@ -86,7 +86,9 @@ class Trial:
     """Installs the hooks and patches that observe and control the script in this process."""
 
     def __init__(self, spec: TrialSpec) -> None:
-        self._spec, self._passes, self.record = spec, LossRecorder(), Record(spec)
+        self._spec = spec
+        self._passes = LossRecorder()
+        self.record = Record(spec)
         self._models: weakref.WeakKeyDictionary[DistributedDataParallel, None] = weakref.WeakKeyDictionary()  # in order
         self._adopted: list[AdoptedOptimizer] = []  # keeps them alive: learners collect garbage at different times
         self._optimizers: list[weakref.ref[DecentralizedOptimizer]] = []
@@ -196,7 +198,8 @@ class Trial:
             group["lr"] = rate * self._spec.scale
 
     def _after_update(self, optimizer: Optimizer, *_: object) -> None:
-        is_outermost, self._depth = self._depth == 1, max(0, self._depth - 1)
+        is_outermost = self._depth == 1
+        self._depth = max(0, self._depth - 1)
         if not is_outermost:
             return
         for group, rate in self._own_rates:

@@ -20,7 +20,10 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom.spec import TrialSpec
 
 JOURNAL = "files-before-trial"  # in the output folder, next to the folder of a trial's reports
-PATH, ORIGINAL, REMOVE = "path", "original", "remove"  # the files of an entry
+# The files of an entry
+PATH = "path"
+ORIGINAL = "original"
+REMOVE = "remove"
 SPECIAL_FILES = ("/dev/", "/proc/", "/sys/")
 WRITES = os.O_WRONLY | os.O_RDWR
 LARGE = 2**30  # bytes
@@ -84,7 +87,8 @@ class Journal:
     """
 
     def __init__(self, spec: TrialSpec, refuse: Callable[[str], NoReturn]) -> None:
-        self._spec, self._refuse = spec, refuse
+        self._spec = spec
+        self._refuse = refuse
         self._folder = Path(os.path.realpath(spec.folder)).with_name(JOURNAL)
         self._ignored = (*SPECIAL_FILES, f"{self._folder}/", f"{os.path.realpath(spec.folder)}/")
         self.removes_new = False
@@ -98,7 +102,8 @@ class Journal:
         elif event in ("os.symlink", "os.link"):
             self._note(_resolved(args[1], args[-1]))
         elif event == "os.rename":
-            source, target = _resolved(args[0], args[2]), _resolved(args[1], args[3])
+            source = _resolved(args[0], args[2])
+            target = _resolved(args[1], args[3])
             for path in (source, *(source.rglob("*") if _is_folder(source) else ())):
                 self._note(path)
                 self._note(target / path.relative_to(source))

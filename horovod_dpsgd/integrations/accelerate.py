@@ -81,7 +81,8 @@ class DecentralizedAccelerator(Accelerator):
         self.options = options
         self.mean = Mean()
         self.max_norm_factor = 1.0
-        self._is_elastic, self._trainer_accumulates = processes.is_elastic(), trainer_accumulates
+        self._is_elastic = processes.is_elastic()
+        self._trainer_accumulates = trainer_accumulates
         self.awaits_training_loader = trainer_accumulates is None
         self.training_loader: TrainingLoader | None = None
         self._start_trackers: Callable[[], None] = self._warn_of_no_trackers
@@ -140,7 +141,8 @@ class DecentralizedAccelerator(Accelerator):
         """As in `Accelerator`. An elastic job gathers nothing, so it divides only the training data."""
         if not self._is_elastic:
             return super().prepare_data_loader(data_loader, *args, **kwargs)
-        is_training, self.awaits_training_loader = self.awaits_training_loader, False
+        is_training = self.awaits_training_loader
+        self.awaits_training_loader = False
         places = self.state.num_processes
         self.state.num_processes = places if is_training else 1
         loader = super().prepare_data_loader(data_loader, *args, **kwargs)

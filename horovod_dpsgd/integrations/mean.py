@@ -33,9 +33,11 @@ class Mean:
     def turn_on(self, keep_changes: bool = False) -> None:
         """keep_changes: do not undo what is changed in the models until `turn_off`. For the framework's hooks."""
         if self._contexts is None:
-            stack, block = ExitStack(), self._averaged()
+            stack = ExitStack()
+            block = self._averaged()
             stack.enter_context(hook_changes.kept(block, self.optimizers) if keep_changes else block)
-            self._contexts, self._keeps_changes = stack, keep_changes
+            self._contexts = stack
+            self._keeps_changes = keep_changes
 
     @contextmanager
     def _averaged(self) -> Iterator[None]:
@@ -46,7 +48,8 @@ class Mean:
 
     def turn_off(self) -> None:
         if self._contexts is not None:
-            contexts, self._contexts = self._contexts, None
+            contexts = self._contexts
+            self._contexts = None
             contexts.close()
 
     @contextmanager
@@ -73,7 +76,8 @@ class Mean:
     def pinned(self) -> Iterator[None]:
         """Like `on`, but `off` has no effect inside the block. So one learner alone can run code that calls both."""
         with self.on():
-            was_pinned, self.is_pinned = self.is_pinned, True
+            was_pinned = self.is_pinned
+            self.is_pinned = True
             try:
                 yield
             finally:
@@ -97,16 +101,20 @@ class Mean:
             for optimizer in self.optimizers:
                 optimizer.algorithm.take_averages()
                 stack.enter_context(optimizer.participant.usage.averaging())  # or it would warn of own weights
-            self._contexts, self.is_pinned, self.is_left_out = stack, True, True
+            self._contexts = stack
+            self.is_pinned = True
+            self.is_left_out = True
             try:
                 yield
             finally:
-                (self._contexts, self.is_pinned), self.is_left_out = before, False
+                (self._contexts, self.is_pinned) = before
+                self.is_left_out = False
 
     @contextmanager
     def off(self) -> Iterator[None]:
         """Inside the block the models hold this learner's own weights, even if the mean was on before."""
-        was_on, keeps_changes = self._contexts is not None, self._keeps_changes
+        was_on = self._contexts is not None
+        keeps_changes = self._keeps_changes
         if not self.is_pinned:
             self.turn_off()
         yield  # not in a `try`: after an exception the other learners may not take part in the averaging

@@ -24,7 +24,8 @@ def imitate_torchrun() -> None:
     if processes.parent_rank_info() is not None:
         return
     learners = connect_any()
-    rank, size = learners.rank, learners.size
+    rank = learners.rank
+    size = learners.size
     if size == 1 and not processes.is_elastic():
         return
     if not (torch.cuda.is_available() or other_accelerator()):

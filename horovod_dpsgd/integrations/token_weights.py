@@ -19,7 +19,8 @@ class TokenWeights:
     """Replaces the number of tokens in a rank's step by its running mean."""
 
     def __init__(self) -> None:
-        self._per_batch, self._steps = 0.0, 0
+        self._per_batch = 0.0
+        self._steps = 0
         self._divisor: Tensor | None = None
         self._ratio = 1.0  # of this step's tokens to the divisor
         self._unlogged: list[float] = []  # the weight of each backward pass since the last log
@@ -27,11 +28,13 @@ class TokenWeights:
     def divisor(self, tokens: Tensor | float, batches: int) -> Tensor:
         """Return Trainer's `num_items_in_batch` for a step that has so many tokens in so many batches."""
         tokens = torch.as_tensor(tokens, dtype=torch.float32)
-        count, self._steps = tokens.mean().item(), self._steps + 1
+        count = tokens.mean().item()
+        self._steps = self._steps + 1
         self._per_batch += (count / batches - self._per_batch) / min(self._steps, MEMORY)
         expected = max(1.0, self._per_batch * batches)
         # Many losses accept this argument and ignore it. Its gradient shows whether they have used it
-        self._divisor, self._ratio = torch.full_like(tokens, expected, requires_grad=True), count / expected
+        self._divisor = torch.full_like(tokens, expected, requires_grad=True)
+        self._ratio = count / expected
         return self._divisor
 
     def note_backward(self) -> float:
@@ -43,14 +46,16 @@ class TokenWeights:
 
     def pop_mean_weight(self) -> float | None:
         """Return the mean weight of the steps since the last call, or None if they have not counted tokens."""
-        weights, self._unlogged = self._unlogged, []
+        weights = self._unlogged
+        self._unlogged = []
         return sum(weights) / len(weights) if weights else None
 
     def state_dict(self) -> dict[str, Any]:
         return {"per_batch": self._per_batch, "steps": self._steps}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._per_batch, self._steps = state["per_batch"], state["steps"]
+        self._per_batch = state["per_batch"]
+        self._steps = state["steps"]
 
     def save(self, folder: Path, rank: int, batch_size: int) -> None:
         if self._steps:

@@ -161,7 +161,8 @@ class _Decentralized(Trainer):
         return self.accelerator.mean.has_local_checkpoints and self.state.best_global_step != self.state.global_step
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        is_local, pushes = self._is_local_save_due or self._saves_locally(), self.args.push_to_hub
+        is_local = self._is_local_save_due or self._saves_locally()
+        pushes = self.args.push_to_hub
         self.args.push_to_hub = pushes and not is_local  # one learner's weights are not the model
         try:
             with self.accelerator.mean.saving(is_local):

@@ -19,7 +19,9 @@ from horovod_dpsgd.job.codes import Request
 from horovod_dpsgd.pytorch.tensors import difference
 
 MIN_WEIGHTS = 2**14  # for fewer, the added round trips would take longer than the bytes that codes save
-SEGMENTS, MIN_SEGMENT, MAX_SEGMENT = 8, 2**22, 2**27  # weights
+SEGMENTS = 8
+MIN_SEGMENT = 2**22  # weights
+MAX_SEGMENT = 2**27  # weights
 CODING_SECONDS = 2e-8  # for each weight: the CPU time that codes add to a mean
 MIN_PROBED_WEIGHTS = 2**22  # fewer are coded in less time than it takes to judge a link
 
@@ -45,12 +47,16 @@ class CodedMean:
     """
 
     def __init__(self, rank: int, members: Sequence[int], counted: Sequence[int], all_to_all: AllToAll) -> None:
-        self._rank, self._members, self._counted, self._all_to_all = rank, members, counted, all_to_all
+        self._rank = rank
+        self._members = members
+        self._counted = counted
+        self._all_to_all = all_to_all
         self._others = [k for k in members if k != rank]
 
     def average_(self, flat: Tensor, sizes: Sequence[int], segment: range) -> None:
         """Overwrite a segment of `flat` [n], in host memory, with its mean. sizes: of the tensors in it. Collective."""
-        ends, count = list(accumulate(sizes)), len(self._counted)
+        ends = list(accumulate(sizes))
+        count = len(self._counted)
 
         def chunks(start: int, stop: int) -> list[Tensor]:
             edges = sorted({start, stop, *(end for end in ends if start < end < stop)})
@@ -116,7 +122,8 @@ class CodedMean:
                 return
             answers = self._all_to_all({k: _answer(offered[k], asked[k]["requests"]) for k in asked})
             for k in self._others:
-                answered, requests[k] = requests[k], []
+                answered = requests[k]
+                requests[k] = []
                 payloads = answers.pop(k).split([request.nbytes(similar[k][index]) for index, request in answered])
                 for (index, request), payload in zip(answered, payloads, strict=True):
                     values, retry = codes.decode(payload, similar[k][index], request)

@@ -25,9 +25,12 @@ SKETCH = 64  # numbers, which give the distance of two chunks to within about 10
 BITS = 5  # of a code at the usual distance
 SPAN = 9  # the range of the codes, in root mean square distances
 BYTES_PER_WEIGHT = BITS / 8 + 8 / BLOCK
-MORE_BITS, MAX_BITS, UNCODED = 6, 16, 32
+MORE_BITS = 6
+MAX_BITS = 16
+UNCODED = 32
 # The limits of the grid, relative to the weights' root mean square. Learners that are far apart send more bits
-FINEST, COARSEST = 2**-23, 2**-5
+FINEST = 2**-23
+COARSEST = 2**-5
 HUGE = 1e9  # and beyond: attention masks, and q that would overflow
 
 
@@ -87,7 +90,8 @@ def encode(chunk: Tensor, request: Request) -> Tensor:
 def decode(payload: Tensor, own: Tensor, request: Request) -> tuple[Tensor, Request | None]:
     """Return the `own` chunk with the sender's values where these are known, and the request for the other blocks."""
     grid, bits, blocks = request
-    all_rows, failed = _blocks(own), []
+    all_rows = _blocks(own)
+    failed = []
     rows = all_rows if blocks is None else all_rows[blocks]
     if bits == UNCODED:
         values = _blocks(payload.clone().view(torch.float32))
@@ -109,7 +113,8 @@ def _repair(integers: Tensor, checksums: Tensor, bits: int) -> list[int]:
     """Correct the blocks in which a single code has wrapped around once. Returns the blocks that are still wrong."""
     errors = checksums - _checksums(integers)
     (wrong,) = errors.nonzero(as_tuple=True)
-    errors, of_one_wrap = errors[wrong, None], _keys(integers.device) * 2**bits
+    errors = errors[wrong, None]
+    of_one_wrap = _keys(integers.device) * 2**bits
     wraps = (errors == of_one_wrap).int() - (errors == -of_one_wrap).int()
     integers[wrong] += wraps * 2**bits
     return wrong[~wraps.any(1)].tolist()
@@ -169,7 +174,8 @@ def _pack(integers: Tensor, bits: int) -> list[Tensor]:
 
 
 def _unpack(codes: Tensor, bits: int, shape: torch.Size) -> Tensor:
-    integers, per_bit = codes.new_zeros(shape, dtype=torch.int32), shape.numel() // 8
+    integers = codes.new_zeros(shape, dtype=torch.int32)
+    per_bit = shape.numel() // 8
     for shift, width in _fields(bits):
         part = codes[shift * per_bit : (shift + width) * per_bit]
         field = torch.cat([part >> position for position in range(0, 8, width)]).bitwise_and_(2**width - 1)

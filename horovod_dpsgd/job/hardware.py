@@ -30,7 +30,8 @@ def limit_threads(learners: Learners) -> None:
 
     A number of threads that the user has set is kept, with a warning if it is far too large.
     """
-    share, threads = _share_of_cpus(learners), torch.get_num_threads()
+    share = _share_of_cpus(learners)
+    threads = torch.get_num_threads()
     if threads <= share:
         return
     if not _is_set_by_user(threads):

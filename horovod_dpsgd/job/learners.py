@@ -123,7 +123,8 @@ class Learners(Placement):
         After 10 s, 20 s, 40 s, ... a warning says which call each learner is in, followed by `describe()`: one line
         that names the learner waited for. Raises StallError with the same text after `stall_timeout` seconds.
         """
-        while_waiting, start = self.while_waiting, time.perf_counter()
+        while_waiting = self.while_waiting
+        start = time.perf_counter()
 
         def poll() -> bool:
             if done():

@@ -117,7 +117,8 @@ class Requests:
 
     def take(self) -> Asked:
         """Return the request, and forget it."""
-        request, self._asked = self._asked, Asked.NOTHING
+        request = self._asked
+        self._asked = Asked.NOTHING
         return max(request, Asked.SAVE) if self.is_overdue() else request
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:
@@ -168,7 +169,8 @@ class DeferredSignals(Requests):
 
     def deliver(self, must_end: bool = False) -> None:
         """Call it after a save. must_end: whether another learner of a fixed group was told to end."""
-        self.wants_save, self._asked = False, Asked.NOTHING
+        self.wants_save = False
+        self._asked = Asked.NOTHING
         received, self.received, self.seen = self.received, set(), set()
         if must_end and received <= {signal.SIGUSR1}:
             received.add(signal.SIGTERM)
@@ -217,7 +219,8 @@ class Pace:
     def microseconds(self, steps: int) -> int:
         """Return this learner's time for a step, over the `steps` since the last call."""
         now = time.monotonic()
-        passed, self._since = now - self._since, now
+        passed = now - self._since
+        self._since = now
         return int(1e6 * passed / max(1, steps))
 
     def adapt(self, slowest: int) -> None:

@@ -18,7 +18,8 @@ def members(node_of: Sequence[int], ranks_per_learner: RanksPerLearner) -> list[
 
     A learner's ranks are on as few hosts as possible, also if the launcher has assigned them to hosts round-robin.
     """
-    size, counts = ranks_per_learner or 1, list(Counter(node_of).values())
+    size = ranks_per_learner or 1
+    counts = list(Counter(node_of).values())
     if size == "host":
         if len(set(counts)) > 1:
             raise ValueError(

@@ -78,9 +78,12 @@ class Whereabouts:
         self.of_job = self
         self.inspect_script: Callable[[], Script] = Script
         self.noted_skip: Skip | None = None
-        self._mailbox, self._hosts = mailbox, hosts
+        self._mailbox = mailbox
+        self._hosts = hosts
         self._lock = threading.RLock()  # for the mailbox
-        self._busy_at, self._busy_notice = 0.0, ""  # the last message of a busy learner
+        # The last message of a busy learner
+        self._busy_at = 0.0
+        self._busy_notice = ""
         self._calls: list[str] = []  # the calls that this learner is in, the outermost first
         self._waits_in = ""
         self._told: Record | None = None
@@ -111,7 +114,8 @@ class Whereabouts:
     @contextmanager
     def busy(self, block: str, stall_timeout: float) -> Iterator[None]:
         """Inside the block the others wait for this learner without a limit, as long as its process lives."""
-        job, has_left = self.of_job, threading.Event()
+        job = self.of_job
+        has_left = threading.Event()
 
         def send_notices() -> None:
             while not has_left.wait(min(BUSY_NOTICE_EVERY, stall_timeout / 4 or BUSY_NOTICE_EVERY)):
@@ -131,7 +135,8 @@ class Whereabouts:
             if time.perf_counter() >= self._next_listening:
                 self._listen()  # or messages would pile up at a learner that never waits
             return
-        job, start = self.of_job, time.perf_counter()
+        job = self.of_job
+        start = time.perf_counter()
         tell_at = start + min(TELL_AFTER, stall_timeout / 2 or TELL_AFTER)
 
         def poll() -> bool:
@@ -164,7 +169,8 @@ class Whereabouts:
 
     def _check_order(self) -> None:
         """Raise CallError if another learner makes its calls in another order, so that each waits for the other."""
-        own, self._next_check = self.record(), time.perf_counter() + CHECK_EVERY
+        own = self.record()
+        self._next_check = time.perf_counter() + CHECK_EVERY
         for rank, other in self._records.items():
             lacks_collective = other.collectives < own.collectives
             if lacks_collective and other.call and other.steps > own.steps:
@@ -265,7 +271,8 @@ class Whereabouts:
         with self._lock:
             for rank, news in iter(self._mailbox.receive, None):
                 if isinstance(news, str):
-                    self._busy_at, self._busy_notice = time.perf_counter(), news
+                    self._busy_at = time.perf_counter()
+                    self._busy_notice = news
                 else:
                     self._records = self._records | {rank: news}
 

@@ -52,7 +52,9 @@ class CombinedOptimizer(Optimizer):
     def state_dict(self) -> dict[str, Any]:
         """Return a state dict in PyTorch's format. What members save beyond that format is under "extras"."""
         state: dict[int, Any] = {}
-        groups, extras, first = [], [], 0
+        groups = []
+        extras = []
+        first = 0
         for member in self.optimizers:
             own = dict(member.state_dict())
             groups += [group | {"params": [first + k for k in group["params"]]} for group in own.pop("param_groups")]
@@ -65,7 +67,8 @@ class CombinedOptimizer(Optimizer):
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         if len(state_dict["param_groups"]) != len(self.param_groups):
             raise ValueError("the loaded state dict has a different number of parameter groups")
-        saved, remaining = state_dict["state"], iter(state_dict["param_groups"])
+        saved = state_dict["state"]
+        remaining = iter(state_dict["param_groups"])
         extras = state_dict.get("extras", [{"state": {}}] * len(self.optimizers))
         for member, extra in zip(self.optimizers, extras, strict=True):
             groups = [next(remaining) for _ in member.param_groups]

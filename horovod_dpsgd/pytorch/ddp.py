@@ -39,7 +39,8 @@ class Unsynchronized(DistributedDataParallel):
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
-        before, self.would_synchronize = self.would_synchronize, False
+        before = self.would_synchronize
+        self.would_synchronize = False
         try:
             yield
         finally:
@@ -170,7 +171,8 @@ def synchronize(model: nn.Module) -> None:
 def _forget_graph(model: Any) -> None:
     """Rebuild DDP's reducer, which has recorded the unsynchronized backward passes as part of the static graph."""
     part = functools.partial(private, model, purpose="let DistributedDataParallel with a static graph continue")
-    hooks, model._comm_hooks = part("_comm_hooks"), []
+    hooks = part("_comm_hooks")
+    model._comm_hooks = []
     part("_remove_autograd_hooks")()
     parameters, are_sparse = part("_build_params_for_reducer")()
     part("_ddp_init_helper")(parameters, are_sparse, {}, True)

@@ -30,12 +30,14 @@ _WORLD = vars(type(distributed.group)).get("WORLD")
 def promise(make: Callable[[], None], rank: int, size: int) -> None:
     """Act as if there were a default group until the script makes or destroys one. make: makes it, collectively."""
     read, write = (private(_WORLD, name, "offer a default process group") for name in ("fget", "fset"))
-    process, placeholder = os.getpid(), SimpleNamespace(rank=lambda: rank, size=lambda: size)
+    process = os.getpid()
+    placeholder = SimpleNamespace(rank=lambda: rank, size=lambda: size)
     is_made = has_existed = False
 
     def world(owner: type) -> Any:
         nonlocal is_made, has_existed
-        group, frame = read(owner), sys._getframe(1)
+        group = read(owner)
+        frame = sys._getframe(1)
         if frame.f_code.co_name == "init_process_group" and frame.f_globals["__name__"] == C10D:
             if is_made and group is not None:  # the script's own replaces it
                 distributed.destroy_process_group()
@@ -66,7 +68,9 @@ def _call_and_caller(frame: FrameType) -> tuple[str, str]:
     """Return the function of torch.distributed that was called from outside ("" for none), and the calling module."""
     call = ""
     while True:
-        module, function = frame.f_globals.get("__name__", ""), frame.f_code.co_name
+        module = frame.f_globals.get("__name__", "")
+        function = frame.f_code.co_name
         if frame.f_back is None or (module != C10D and (module, function) != DECORATOR):
             return call, module
-        call, frame = function if module == C10D else call, frame.f_back
+        call = function if module == C10D else call
+        frame = frame.f_back

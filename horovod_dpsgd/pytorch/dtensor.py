@@ -35,7 +35,8 @@ def part_of(whole: Tensor, like: Any) -> Tensor:
     # Where tensor parallelism and FSDP2 cut the same dimension, the latter cuts last. Its placement shows that
     for axis, placement in sorted(placements, key=lambda pair: hasattr(pair[1], "split_factor")):
         if hasattr(placement, "dim"):
-            mesh, length = like.device_mesh, whole.size(placement.dim)
+            mesh = like.device_mesh
+            length = whole.size(placement.dim)
             width = -(-length // mesh.size(axis))  # as in torch.chunk: the last shards are short, or empty
             start = min(length, width * mesh.get_local_rank(axis))
             whole = whole.narrow(placement.dim, start, min(width, length - start))

@@ -45,7 +45,8 @@ def tensors_in(
 def class_of_step(optimizer: Optimizer) -> type:
     """Return the class that defines the optimizer's `step`."""
     # PyTorch stores a wrapper of the inherited `step` in every subclass, so `vars` would always name the subclass
-    step, kinds = getattr(type(optimizer), "step", None), type(optimizer).__mro__
+    step = getattr(type(optimizer), "step", None)
+    kinds = type(optimizer).__mro__
     owners = (kind for kind in kinds if getattr(step, "__qualname__", None) == f"{kind.__qualname__}.step")
     return next((kind for kind in owners if kind.__module__ == step.__module__), type(optimizer))
 
@@ -118,7 +119,8 @@ def _copy(optimizer: Optimizer, memo: dict[int, Any], keeps_state: bool) -> Opti
 @contextmanager
 def isolated(optimizer: Optimizer) -> Iterator[TorchFunctionMode]:
     """Keep a `miniature` from global hooks and random numbers. Yields a mode that keeps it from the weights."""
-    weights, hooks = parameters_of(optimizer), import_module("torch.optim.optimizer")
+    weights = parameters_of(optimizer)
+    hooks = import_module("torch.optim.optimizer")
     live = set(map(id, weights))
 
     class Guard(TorchFunctionMode):

@@ -84,7 +84,8 @@ def path_of(folder: Path) -> Path:
 def _find(path: Path) -> tuple[Archive, str] | None:
     """The archive that holds a file, and the file's name there."""
     for folder in path.parents:
-        archive, name = opened(path_of(folder)), path.relative_to(folder).as_posix()
+        archive = opened(path_of(folder))
+        name = path.relative_to(folder).as_posix()
         if archive is not None and name in archive.names:
             return archive, name
     return None

@@ -70,7 +70,8 @@ def _shade(style: dict[str, Any], at: int, number: int) -> dict[str, Any]:
     if number == 1:
         return style
     lightness = 1.1 * at / (number - 1) - 0.55  # -1 is black, 0 the style's own color, 1 white
-    towards, share = (1.0 if lightness > 0 else 0.0), abs(lightness)
+    towards = 1.0 if lightness > 0 else 0.0
+    share = abs(lightness)
     red, green, blue = (part * (1 - share) + towards * share for part in to_rgb(style["color"]))
     return {
         "color": to_hex((red, green, blue)),

@@ -264,7 +264,8 @@ def _drawn(compared: Comparison, curve: Curve) -> dict[str, Any]:
 
 def _figure(figure: Figure, metric: str, title: str, what: Markup, alt_text: str) -> dict[str, Any]:
     """Close a figure, and return it for the template, with the content of its SVG. alt_text: for screen readers."""
-    name, file = "figure-" + metric.replace("_", "-"), io.StringIO()
+    name = "figure-" + metric.replace("_", "-")
+    file = io.StringIO()
     with figures.plt.rc_context({"svg.fonttype": "none", "svg.hashsalt": name, "savefig.bbox": "standard"}):
         figure.savefig(file, format="svg")
     figures.plt.close(figure)
@@ -329,7 +330,8 @@ def _environment(compared: Comparison) -> dict[str, list[str]]:
 
 
 def _recorded(run: Run) -> dict[str, str | None]:
-    hosts, versions = Counter(run.result.get("hosts") or []), run.result.get("versions") or {}
+    hosts = Counter(run.result.get("hosts") or [])
+    versions = run.result.get("versions") or {}
     return {
         "machine": run.result.get("machine"),
         "hosts (learners on each)": ", ".join(f"{host} ({number})" for host, number in hosts.items()),

@@ -100,7 +100,8 @@ class Run:
     @property
     def note(self) -> str:
         """What a run with a `shortfall` has trained."""
-        note, (evaluated, _) = f"{self.folder}: {what_was_trained(self.result)}", self.curve("heldout_loss")
+        note = f"{self.folder}: {what_was_trained(self.result)}"
+        (evaluated, _) = self.curve("heldout_loss")
         if self.result["ended"] != "interrupted":
             return note
         evaluation = f"last evaluated at step {evaluated[-1]}" if len(evaluated) else "never evaluated"
@@ -150,7 +151,8 @@ class Run:
         """Estimate when a run that `is_timed` reached these steps, from its wall time and its logged step times."""
         logged, seconds = self.curve("step_seconds")
         last = max(line["step"] for line in self.metrics)
-        logged, seconds = np.append(logged, last), np.append(seconds, seconds[-1])
+        logged = np.append(logged, last)
+        seconds = np.append(seconds, seconds[-1])
         passed = np.nancumsum(np.diff(logged, prepend=0) * seconds)
         shares = np.interp(steps, [0, *logged], [0, *passed / passed[-1]], right=np.nan)
         return shares * self.number("wall_seconds") / 60
@@ -169,7 +171,8 @@ def load(folder: Path, may_be_interrupted: bool = False) -> Run:
     result = _parsed(archive.text(folder / file), str(folder / file))
     if missing := [key for key in NEEDED if key not in result]:
         raise NoRun(f"{folder / file} is not the result of a training run: it lacks {', '.join(missing)}")
-    result, metrics = upgrade.result(result, folder / file), _metrics(folder / METRICS)
+    result = upgrade.result(result, folder / file)
+    metrics = _metrics(folder / METRICS)
     if is_interrupted:
         last: dict[str, Any] = next((line for line in reversed(metrics) if "heldout_loss" in line), {})
         result["heldout"] = {key: last.get(f"heldout_{key}") for key in ("loss", "error_percent")}

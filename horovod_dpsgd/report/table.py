@@ -39,7 +39,8 @@ def resources(runs: Sequence[Run]) -> str:
 
 
 def _by_setting(runs: Iterable[Run], columns: Columns, known: tuple[str, ...]) -> str:
-    compared, rows = Comparison(list(runs)), []
+    compared = Comparison(list(runs))
+    rows = []
     for setting in compared.settings:
         name = replace(setting, condition=compared.condition(setting.runs[0], known=known)).name
         rows.append([name, *(cell(setting.runs) for cell in columns.values())])

@@ -15,8 +15,11 @@ class Reservations:
     """Has the interface of `Rounds`. Creating and closing it is collective."""
 
     def __init__(self, learners: Learners, requests: Requests) -> None:
-        self._learners, self._requests, self._counter = learners, requests, SharedCounter(learners)
-        self._pace, self._request = Pace(ROUND_SECONDS), Asked.NOTHING
+        self._learners = learners
+        self._requests = requests
+        self._counter = SharedCounter(learners)
+        self._pace = Pace(ROUND_SECONDS)
+        self._request = Asked.NOTHING
         self._offset = self._step = self._reserved = self._save_at = 0
 
     def asked(self, _step: int) -> Asked:
@@ -27,8 +30,11 @@ class Reservations:
             self._reserve()
         if self._step != self._save_at:
             return Asked.NOTHING
-        request, self._request = self._request, Asked.NOTHING
-        self._offset, self._reserved, self._save_at = self._offset + 2 * LOCKED, 0, 0
+        request = self._request
+        self._request = Asked.NOTHING
+        self._offset = self._offset + 2 * LOCKED
+        self._reserved = 0
+        self._save_at = 0
         return Asked(max(self._learners.gather(request, "the checkpoint that a signal has asked for")))
 
     def _reserve(self) -> None:

@@ -34,7 +34,10 @@ class Epochs:
         step: Callable[[], int],
         reader: Callable[[Any], Reader] | None = None,
     ) -> None:
-        self._loader, self._progress, self._step, self._reader = loader, progress, step, reader
+        self._loader = loader
+        self._progress = progress
+        self._step = step
+        self._reader = reader
         self._steps = len(loader) if steps is None else steps
         if self._steps < 1:
             raise ValueError(f"an epoch or interval needs at least one step, not {self._steps}")
@@ -46,7 +49,8 @@ class Epochs:
 
     def _reads_on(self, reader: Reader) -> bool:
         """Return whether an epoch is shorter than a pass. The first step shows how many batches are accumulated."""
-        length, per_step = length_of(self._loader), reader.positions.most_per_step
+        length = length_of(self._loader)
+        per_step = reader.positions.most_per_step
         if length and not per_step and self._position():  # the loaded state has no data positions
             return False
         return not self._is_one_pass and (not length or (self._steps + 1) * max(1, per_step) < length)
@@ -65,7 +69,8 @@ class Epochs:
 
     def _until(self, last: int, stop_at: Notify, note_ends: Notify) -> Iterator[tuple[int, Iterator[Any]]]:
         while (position := self._position()) < last:
-            epoch, before = position // self._steps, (position, self._progress.own_steps)
+            epoch = position // self._steps
+            before = (position, self._progress.own_steps)
             self._progress.last_step = last - position + self._step()
             yield epoch, self._rest_of_epoch(last, stop_at, note_ends)
             if (self._position(), self._progress.own_steps) == before:
@@ -76,7 +81,8 @@ class Epochs:
 
         A learner that takes over a state beyond an end continues to the next: that state has stepped its schedulers.
         """
-        progress, start = self._progress, self._position()
+        progress = self._progress
+        start = self._position()
         reader = self._reader(self._loader) if self._reader else None
         reader = reader if reader and self._reads_on(reader) else None
         from_beginning = start % self._steps == 0 and not reader
@@ -87,7 +93,8 @@ class Epochs:
             for batch in reader.rest_of_pass() if reader else self._one_pass():
                 position = self._position()
                 stop_at(min((position // self._steps + 1) * self._steps, last) - position + self._step())
-                progress.began_at, progress.pending = None, progress.pending + 1
+                progress.began_at = None
+                progress.pending = progress.pending + 1
                 yield batch
                 position = self._position()
                 began = position if progress.began_at is None else progress.began_at + position - self._step()
@@ -103,17 +110,22 @@ class Epochs:
 
     def _one_pass(self) -> Iterator[Any]:
         """Yield the loader's batches from the job's position, which jumps when this learner catches up."""
-        progress, loader = self._progress, self._loader
-        epoch, batches = self._position() // self._steps, None
+        progress = self._progress
+        loader = self._loader
+        epoch = self._position() // self._steps
+        batches = None
         while True:
-            wanted, epoch_before, epoch = progress.read + progress.pending, epoch, self._position() // self._steps
+            wanted = progress.read + progress.pending
+            epoch_before = epoch
+            epoch = self._position() // self._steps
             if epoch != epoch_before:  # the script does not see this epoch begin
                 set_epoch(loader, epoch)
             is_elsewhere = wanted < progress.taken or (wanted > progress.taken and can_seek(loader))
             try:
                 with registered.reading_data():
                     if self._is_one_pass:  # to find the job's position in it, the whole run would have to be read
-                        batches, progress.taken = loader, wanted
+                        batches = loader
+                        progress.taken = wanted
                     elif batches is None or is_elsewhere or epoch != epoch_before:
                         progress.taken = wanted if can_seek(loader) else 0
                         batches = iter(without_first(progress.taken, loader))
@@ -148,7 +160,8 @@ class Intervals(Epochs):
         """A loop that takes no steps would never end, and signals wait for a step. So it is warned, and then ended."""
         deadline = math.inf
         for batch in batches:
-            step, iterations = self._step(), (self._progress.pending - 1) // (accumulate or 1)
+            step = self._step()
+            iterations = (self._progress.pending - 1) // (accumulate or 1)
             if iterations >= MANY_ITERATIONS:
                 problem = f"the loop has run {iterations} times in step {step} without calling optimizer.step()"
                 if iterations == MANY_ITERATIONS:

@@ -13,7 +13,8 @@ class LatestMeans(StepObserver):
     """See `DecentralizedOptimizer.latest_mean`. Creating and closing one is collective."""
 
     def __init__(self, learners: Learners) -> None:
-        self._learners, self._mailbox = learners, learners.mailbox("latest", MESSAGE)
+        self._learners = learners
+        self._mailbox = learners.mailbox("latest", MESSAGE)
         self._values: dict[tuple[str, int], float] = {}  # by name and learner
         self._announced_at: dict[str, float] = {}
 

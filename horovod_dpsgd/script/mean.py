@@ -20,7 +20,8 @@ Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "We
 def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bool = False) -> Iterator[None]:
     """See `DecentralizedOptimizer.averaged`. keeps_mean: whether the weights stay at their mean after the block."""
     algorithm = participant.algorithm
-    model, learners = algorithm.model, algorithm.learners
+    model = algorithm.model
+    learners = algorithm.learners
     modules, tensors = modules_and_tensors(others)
     together = dict.fromkeys([participant, *participant.of_model()])
     participant.replica.refresh()

@@ -125,7 +125,8 @@ class DecentralizedOptimizer(Wrapper):
         if is_elastic := processes.is_elastic():
             elastic_run.check_ranks(ranks_per_learner)
             ranks_per_learner = mesh = None
-        name, has_mesh = str(getattr(topology, "name", topology)), mesh is not None
+        name = str(getattr(topology, "name", topology))
+        has_mesh = mesh is not None
         refused = partial(refusal, mixing, name, asynchronous, mesh=has_mesh, ranks_per_learner=ranks_per_learner)
         if reason := refused(rescale_updates=rescale_updates, slow_momentum=slow_momentum):
             raise ValueError(reason)

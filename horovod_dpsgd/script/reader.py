@@ -31,8 +31,10 @@ class Reader:
     """
 
     def __init__(self, loader: Any, positions: DataPositions, ranks: int, batch_size: int | None = None) -> None:
-        self.loader, self.positions = loader, positions
-        self._ranks, self._batch_size = ranks, batch_size or batch_size_of(loader)
+        self.loader = loader
+        self.positions = positions
+        self._ranks = ranks
+        self._batch_size = batch_size or batch_size_of(loader)
         self._batches: Iterator[Any] | None = None
         self._pass = self._taken = 0  # the number of the current pass, and the batches of all passes so far
         self._pass_length = 0  # of a function's batches, once they have ended
@@ -56,7 +58,9 @@ class Reader:
                 self._taken, positions.passes = self._taken + 1, self._pass
                 self._left_at = _marks(self._batches) if self._to_watch else None
                 yield batch
-        self._batches, self._left_at, self._pass = None, None, self._pass + 1
+        self._batches = None
+        self._left_at = None
+        self._pass = self._pass + 1
 
     def _warn_if_read_by_script(self) -> None:
         if self._left_at is not None:
@@ -89,7 +93,8 @@ class Reader:
             skipped = sum(1 for _ in islice(batches, unwanted))
             if skipped in (0, unwanted):
                 return batches
-            self._pass, unwanted = self._pass + 1, unwanted - skipped
+            self._pass = self._pass + 1
+            unwanted = unwanted - skipped
 
     def _open(self, first: int = 0) -> Iterator[Any]:
         """Begin the current pass. Its order must depend on its number alone, or a replacement would get another one."""

@@ -29,7 +29,8 @@ from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
 
 # Saves that take this share of the time, and so many seconds in all, are worth a hint
-SLOW_SAVES, SLOW_SAVES_SECONDS = 0.1, 2.0
+SLOW_SAVES = 0.1
+SLOW_SAVES_SECONDS = 2.0
 
 _open_rounds: list[object] = []  # after an exception in the script, MPI may still write to their memory
 
@@ -55,8 +56,11 @@ class Run:
     local_checkpoints = omits_frozen = awaits_mean = False
 
     def __init__(self, participant: Participant, everyone: Learners) -> None:
-        self.participant, self.algorithm, self.replica = participant, participant.algorithm, participant.replica
-        self.everyone, self.progress = everyone, participant.state_sync.progress
+        self.participant = participant
+        self.algorithm = participant.algorithm
+        self.replica = participant.replica
+        self.everyone = everyone
+        self.progress = participant.state_sync.progress
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
         self.before_training: list[Callable[[], None]] = []
@@ -66,7 +70,8 @@ class Run:
         self._reader: Reader | None = None
         self._last_step = 0
         self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
-        self._created_at, self._saving_seconds = time.monotonic(), 0.0
+        self._created_at = time.monotonic()
+        self._saving_seconds = 0.0
         self.latest_means = LatestMeans(self.replica.counterparts)
         participant.observers.append(self.latest_means)
         participant.run = weakref.ref(self)
@@ -237,7 +242,8 @@ class Run:
 
         read, read_copy: `load` and `load_copy` of a `CheckpointFolder`. Only rank 0 needs to see that of the means.
         """
-        readers, what = self.everyone.patient(), "reading a checkpoint"
+        readers = self.everyone.patient()
+        what = "reading a checkpoint"
         state = readers.all_or_none(read if readers.rank == 0 or self.local_checkpoints else lambda: None, what)
         own = (state["optimizer"][DECENTRALIZED]["progress"]["batches"], state.get("job")) if state else (-1, None)
         found = readers.gather(own, what)
@@ -287,7 +293,8 @@ class Run:
     def begin_step(self) -> None:
         """Called before the average. At this point the script has stepped its schedulers as often as the optimizer."""
         last = self.algorithm.step if self._has_jumped else self._last_step
-        self._last_step, self._has_jumped = self.algorithm.step, False
+        self._last_step = self.algorithm.step
+        self._has_jumped = False
         if self.on_step:
             self.on_step(last, self.algorithm.step)
 

@@ -39,9 +39,13 @@ def free_memory() -> float:
 
 def _free_memory(group: Path) -> float:
     if _read(group / "memory.max"):  # version 2
-        limit, used, prefix = "memory.max", "memory.current", ""
+        limit = "memory.max"
+        used = "memory.current"
+        prefix = ""
     else:
-        limit, used, prefix = "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"
+        limit = "memory.limit_in_bytes"
+        used = "memory.usage_in_bytes"
+        prefix = "total_"
     most = _read(group / limit)
     if most in ("max", ""):
         return math.inf

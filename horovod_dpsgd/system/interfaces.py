@@ -13,8 +13,13 @@ from typing import NamedTuple
 from horovod_dpsgd.system import network
 
 # <linux/rtnetlink.h>: nlmsghdr and ifinfomsg, with the length, the type, the flags and the interface's index
-LINK_MESSAGE, RTM_GETLINK, NLM_F_REQUEST = struct.Struct("IHH12xi8x"), 18, 1
-ATTRIBUTE, IFLA_MASTER, IFLA_LINKINFO, IFLA_INFO_KIND = struct.Struct("HH"), 10, 18, 1
+LINK_MESSAGE = struct.Struct("IHH12xi8x")
+RTM_GETLINK = 18
+NLM_F_REQUEST = 1
+ATTRIBUTE = struct.Struct("HH")
+IFLA_MASTER = 10
+IFLA_LINKINFO = 18
+IFLA_INFO_KIND = 1
 TUNNELS = {"tun", "wireguard", "ovpn", "ovpn-dco", "vxlan", "geneve", "gre", "gretap", "ipip", "sit", "vti", "xfrm"}
 TUN_DEFAULT_SPEEDS = (10, 10_000)  # Mbit/s, of older and newer kernels. Any other speed has been set on purpose
 
@@ -41,7 +46,8 @@ def with_addresses() -> dict[str, Interface]:
 
 
 def _describe(name: str) -> Interface:
-    driver, speed = _link(name).driver, network.reported_speed(name)
+    driver = _link(name).driver
+    speed = network.reported_speed(name)
     if driver == "bridge":
         ports = (_describe(port) for _, port in socket.if_nameindex() if _link(port).master == name)
         return next((port for port in ports if port.kind is Kind.PHYSICAL), Interface(Kind.HOST_ONLY))

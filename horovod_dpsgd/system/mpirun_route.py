@@ -17,7 +17,8 @@ def only_interface() -> str | None:
             process = Path("/proc", (process / "stat").read_text().rpartition(")")[2].split()[1])  # its parent
         own = {address: name for name, address in network.addresses().items()}
         unanswered = re.findall(r"(?m)^(\S+) +\S+ +0x0 ", Path("/proc/net/arp").read_text())
-        connections, found = Path("/proc/net/tcp").read_text(), None
+        connections = Path("/proc/net/tcp").read_text()
+        found = None
         for address, bits in zip(uri[1].split(","), uri[3].split(","), strict=True):
             if address in own or address in unanswered or not (source := network.address_towards(address)):
                 continue

@@ -7,9 +7,12 @@ import socket
 import struct
 from contextlib import suppress
 
-SIOCGIFADDR, SIOCETHTOOL = 0x8915, 0x8946  # <linux/sockios.h>
+# <linux/sockios.h>
+SIOCGIFADDR = 0x8915
+SIOCETHTOOL = 0x8946
 # <linux/ethtool.h>: a command, and of its struct the command and the two halves of the speed, which is -1 if unknown
-ETHTOOL_GSET, ETHTOOL_CMD = 1, struct.Struct("I8xH14xh14x")
+ETHTOOL_GSET = 1
+ETHTOOL_CMD = struct.Struct("I8xH14xh14x")
 
 
 def address_towards(host: str) -> str | None:

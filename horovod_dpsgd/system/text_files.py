@@ -68,7 +68,10 @@ def pieces(path: Path) -> Iterator[str]:
 
 def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
     """Yield the text of each chunk, read from `path`. Raises DataError for bytes that are not text."""
-    encoding, decoder, line, tail = UTF_8, None, 1, ""
+    encoding = UTF_8
+    decoder = None
+    line = 1
+    tail = ""
     line_ends = IncrementalNewlineDecoder(None, translate=True)
     for chunk in chain(filter(None, chunks), [b""]):
         if decoder is None:
@@ -87,7 +90,8 @@ def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
             text = line_ends.decode(error.object[: error.start].decode(encoding), final=True)
             wrong = error.object[error.start : error.end]
         if "\0" in text:
-            text, wrong = text.partition("\0")[0], b"\0"
+            text = text.partition("\0")[0]
+            wrong = b"\0"
         line += text.count("\n")
         text = text.replace(MARK, "")
         if wrong:

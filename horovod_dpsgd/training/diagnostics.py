@@ -27,7 +27,8 @@ def measure(
 
     Model, buffers and random numbers are afterwards as they were.
     """
-    samples, hessian = recipe.diagnostics_samples, recipe.diagnostics_hessian
+    samples = recipe.diagnostics_samples
+    hessian = recipe.diagnostics_hessian
     if samples is not None and samples >= task.samples:
         samples = None  # all
     # Data loaders draw a random number when they start
@@ -44,7 +45,8 @@ def _share(algorithm: Algorithm, recipe: Recipe, task: Task, step: int, samples:
     Samples are augmented as in training, so g is the gradient of the training loss. Batches are at most as large.
     """
     learners = algorithm.learners
-    order, least = torch.arange(task.samples), 1
+    order = torch.arange(task.samples)
+    least = 1
     if samples is not None:
         order = torch.randperm(task.samples, generator=generator("diagnostics", recipe.seed, step))[:samples]
         least = intervals.groups_per_learner(learners.size)

@@ -41,7 +41,8 @@ class DivergenceWatch:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.at_step, self._chance_since = state["at_step"], state["chance_since"]
+        self.at_step = state["at_step"]
+        self._chance_since = state["chance_since"]
         self._left_chance = state["left_chance"]
         self._last = deque(state["last"], WINDOW)
 

@@ -57,7 +57,9 @@ def evaluate_together(model: nn.Module, task: Task, learners: Learners, part: st
 
 def evaluate_among_living(model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance) -> Heldout:
     """Like `evaluate_together`, in an elastic job. The shards of ranks that are absent, or die, go to the others."""
-    shards, living, total = list(range(learners.size)), learners.gather_living([]), _no_scores(task)
+    shards = list(range(learners.size))
+    living = learners.gather_living([])
+    total = _no_scores(task)
     while shards:
         by_rank = {rank: shards[index :: len(living)] for index, rank in enumerate(living)}
         scores = [_score(model, task, part, k, learners.size, advance) for k in by_rank.get(learners.rank, ())]
@@ -90,7 +92,8 @@ def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, adv
 
     The first row is of all samples. Groups have no other errors.
     """
-    device, training = next(model.parameters()).device.type, model.training
+    device = next(model.parameters()).device.type
+    training = model.training
     model.eval()
     sums = _no_scores(task)
     for batch in task.shard_batches(part, shard, shards):

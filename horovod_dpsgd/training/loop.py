@@ -40,7 +40,8 @@ class Trainer:
         resume_from: checkpoint.Manifest | None = None,
         requests: Requests | None = None,
     ) -> None:
-        self.recipe, self.task = recipe, task
+        self.recipe = recipe
+        self.task = task
         self.model = initial_model.make(recipe, task, learners, folder)
         self.state = RunState(recipe, task, learners, folder, self.model)
         self.coordinator = coordinators.create(self.state, resume_from, requests)
@@ -63,7 +64,8 @@ class Trainer:
             return None
 
     def _train_steps(self) -> None:
-        state, coordinator = self.state, self.coordinator
+        state = self.state
+        coordinator = self.coordinator
         self.model.train()
         with coordinator.running():
             state.begin()
@@ -92,7 +94,8 @@ class Trainer:
 
     def _log_losses(self) -> None:
         """Log the training losses since the last time, and watch them for divergence."""
-        state, coordinator = self.state, self.coordinator
+        state = self.state
+        coordinator = self.coordinator
         steps, losses, times = coordinator.take_losses()
         for step, loss in zip(steps, losses, strict=True):
             state.divergence.see(step, [loss])
@@ -111,7 +114,8 @@ class Trainer:
 
     def _evaluate(self, is_final: bool = False) -> Heldout:
         """Evaluate the mean of the learners' models, and keep it if it is the best so far."""
-        state, task = self.state, self.task
+        state = self.state
+        task = self.task
         self.model.zero_grad()  # makes room for the copy of this learner's own weights
         with timeline.section("evaluating"), self.coordinator.averaged():
             # Models are compared on the same samples. Only the result is always of the whole held-out set
@@ -132,8 +136,10 @@ class Trainer:
 
     def _finish(self) -> dict[str, Any]:
         """Evaluate the run, which has ended, and write its result."""
-        state, coordinator = self.state, self.coordinator
-        seconds, heldout = state.seconds, self._evaluate(is_final=True)
+        state = self.state
+        coordinator = self.coordinator
+        seconds = state.seconds
+        heldout = self._evaluate(is_final=True)
         state.divergence.end(state.step, heldout.loss)
         with timeline.section("evaluating"):
             measurements = coordinator.final_measurements(heldout)

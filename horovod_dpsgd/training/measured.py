@@ -21,7 +21,8 @@ class StepRecord:
     """
 
     def __init__(self) -> None:
-        self.step_seconds, self.exposed_seconds = array("d"), array("d")
+        self.step_seconds = array("d")
+        self.exposed_seconds = array("d")
         self.waited_seconds = 0.0
         self._losses: list[tuple[int, Tensor]] = []  # since they were last taken, with the step they belong to
         self._step_began = 0.0
@@ -60,7 +61,8 @@ class StepRecord:
 
     def take(self) -> tuple[list[int], Tensor, dict[str, float]]:
         """Return the steps since the last call, their losses in float64, and their median times."""
-        taken, self._losses = self._losses, []
+        taken = self._losses
+        self._losses = []
         losses = torch.stack([loss for _, loss in taken]) if taken else torch.empty(0)
         new = slice(len(self.step_seconds) - len(taken), None)
         times = {

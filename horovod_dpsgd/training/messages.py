@@ -23,7 +23,8 @@ LONG_WAIT = 0.2  # of a run's time
 
 def plan(state: RunState, coordinator: Coordinator) -> str:
     """Return what is about to be trained, from which step, and how to stop and resume it."""
-    recipe, task = state.recipe, state.task
+    recipe = state.recipe
+    task = state.task
     lines = [f"{coordinator.describe_job()}, device {device.describe(recipe.device)}, {_training(state, coordinator)}"]
     if state.learners.size == 1:
         lines.append("1 learner: nobody to average with (`mpirun -np 4` before the command starts 4)")
@@ -47,7 +48,9 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
 
 def _training(state: RunState, coordinator: Coordinator) -> str:
     """Return the run's topology, length, batch, data, model and folder."""
-    recipe, task, algorithm = state.recipe, state.task, coordinator.algorithm
+    recipe = state.recipe
+    task = state.task
+    algorithm = coordinator.algorithm
     weights = sum(p.numel() for p in state.model.parameters())
     trained = sum(p.numel() for p in state.model.parameters() if p.requires_grad)
     origin = "pretrained" if task.pretrained else "randomly initialized"
@@ -64,7 +67,8 @@ def _training(state: RunState, coordinator: Coordinator) -> str:
 
 
 def _checkpoints(state: RunState) -> str:
-    steps, minutes = state.recipe.checkpoint_every, state.recipe.checkpoint_minutes
+    steps = state.recipe.checkpoint_every
+    minutes = state.recipe.checkpoint_minutes
     intervals = [f"{steps} steps"] if steps else []
     if minutes:
         intervals.append(f"{AUTO_MINUTES if minutes == 'auto' else minutes:g} minutes")
@@ -93,7 +97,8 @@ def interruption(state: RunState, outcome: dict[str, Any]) -> str:
 
 def time_split(state: RunState, result: dict[str, Any]) -> str:
     """Return where the time has gone, and what would shorten a long wait."""
-    seconds, peak = result["time_split"], result["peak_gpu_memory_bytes"]
+    seconds = result["time_split"]
+    peak = result["peak_gpu_memory_bytes"]
     total = sum(seconds.values()) or math.inf
     shares = (f"{100 * part / total:.0f} % {name.replace('_', ' ')}" for name, part in seconds.items())
     memory = f"; peak GPU memory {peak / 2**30:.1f} GiB" if peak else ""
@@ -102,7 +107,8 @@ def time_split(state: RunState, result: dict[str, Any]) -> str:
 
 def remedies(state: RunState, seconds: Mapping[Activity, float]) -> list[str]:
     """Return a line for each wait that takes much of the time."""
-    lines, limit = [], LONG_WAIT * sum(seconds.values())
+    lines = []
+    limit = LONG_WAIT * sum(seconds.values())
     if seconds["waiting_for_data"] > limit:
         lines.append(
             "waiting for data takes over a fifth of the time: keep the data on a local disk, and give each rank more "
@@ -114,7 +120,8 @@ def remedies(state: RunState, seconds: Mapping[Activity, float]) -> list[str]:
 
 
 def _remedy_for_partners(state: RunState) -> str:
-    recipe, learners = state.recipe, state.learners
+    recipe = state.recipe
+    learners = state.learners
     if learners.local_size > (os.cpu_count() or 1):
         return f"{learners.local_size} ranks share {os.cpu_count()} CPU cores, so start fewer on each host"
     algorithm = ALGORITHMS[recipe.algo]
@@ -131,7 +138,8 @@ def _remedy_for_partners(state: RunState) -> str:
 
 
 def summary(task: Task, result: dict[str, Any]) -> str:
-    heldout, best = result["heldout"], result["best"]
+    heldout = result["heldout"]
+    best = result["best"]
     end = f"{result['steps']} steps"
     if result["ended"] == "diverged" or not math.isfinite(heldout["loss"]):
         end = f"diverged at step {result['diverged_at_step']}"

@@ -31,7 +31,10 @@ def outcome_of(state: RunState, algorithm: Algorithm, samples: int, heldout: Hel
 
     samples: how many were trained on. heldout: None if the run was interrupted.
     """
-    recipe, task, learners, divergence = state.recipe, state.task, state.learners, state.divergence
+    recipe = state.recipe
+    task = state.task
+    learners = state.learners
+    divergence = state.divergence
     ranks_per_learner = algorithm.replica.size if isinstance(algorithm, Decentralized) else 1
     ended = "completed" if state.is_at_end else "diverged"
     return {
@@ -78,7 +81,8 @@ def epochs_of(samples: int, recipe: Recipe, task: Task) -> float:
 
 def what_was_trained(result: dict[str, Any]) -> str:
     """Return the samples, learners and ranks of a result, and who was missing for how long."""
-    learners, ranks = result["learners"], result["ranks_per_learner"]
+    learners = result["learners"]
+    ranks = result["ranks_per_learner"]
     who = f"{learners} learner{'s' * (learners != 1)} of {ranks} rank{'s' * (ranks != 1)}"
     parts = [f"{result['samples']:,} samples ({result['epochs']:.3g} epochs) by {who}"]
     for absence in result["missing"]:

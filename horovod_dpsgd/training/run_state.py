@@ -32,18 +32,25 @@ class RunState:
     """
 
     def __init__(self, recipe: Recipe, task: Task, learners: Learners, folder: Path, model: nn.Module) -> None:
-        self.recipe, self.task, self.learners, self.folder, self.model = recipe, task, learners, folder, model
-        self.step, self.total_steps = 0, recipe.total_steps(task.samples)
+        self.recipe = recipe
+        self.task = task
+        self.learners = learners
+        self.folder = folder
+        self.model = model
+        self.step = 0
+        self.total_steps = recipe.total_steps(task.samples)
         self.schedule = make_schedule(recipe, task.samples)
         self.divergence = DivergenceWatch(task.chance_loss, recipe.warmup_steps(task.samples), self.total_steps)
         keeps_best = bool(recipe.eval_every or recipe.checkpoint_at_end)
         self.best = BestModel(folder, writes=keeps_best and learners.fixed_group.rank == 0)
-        self.log, self.measured = SilentRunLog(), StepRecord()
+        self.log = SilentRunLog()
+        self.measured = StepRecord()
         self.timeline = Timeline(recipe.device)
         self.interrupted_by = ""
         self.samples_before = task.samples
         self.code = [learners.fixed_group.by_first(git_revision)]  # now, because the code may change during training
-        self._started, self._seconds_before = time.perf_counter(), 0.0  # before: until the run was resumed
+        self._started = time.perf_counter()
+        self._seconds_before = 0.0  # until the run was resumed
 
     @property
     def is_at_end(self) -> bool:
@@ -56,7 +63,8 @@ class RunState:
 
     def open_log(self) -> None:
         """Make this process the one that logs, from the current step on."""
-        name, tokens = self.task.reported_as, self.task.tokens_per_sample
+        name = self.task.reported_as
+        tokens = self.task.tokens_per_sample
         self.log = RunLog(self.folder, self.recipe, self.step, self.total_steps, name, tokens)
 
     def begin(self) -> None:
@@ -91,7 +99,8 @@ class RunState:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._started, self._seconds_before = time.perf_counter(), state["seconds"]
+        self._started = time.perf_counter()
+        self._seconds_before = state["seconds"]
         self.code = [*(commit for commit in state["code"] if commit not in self.code), *self.code]
         self.divergence.load_state_dict(state["divergence"])
         if state["best"]:

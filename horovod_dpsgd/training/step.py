@@ -19,12 +19,15 @@ class TrainingStep:
     """Call it with the job's step and this rank's batch."""
 
     def __init__(self, state: RunState, coordinator: Coordinator) -> None:
-        self._state, self._coordinator = state, coordinator
+        self._state = state
+        self._coordinator = coordinator
         self._recipe = recipe = state.recipe
         self._computing = Stopwatch(recipe.device) if recipe.jitter or recipe.slow_learner else None
 
     def __call__(self, step: int, batch: Batch) -> None:
-        state, coordinator, recipe = self._state, self._coordinator, self._recipe
+        state = self._state
+        coordinator = self._coordinator
+        recipe = self._recipe
         lr = state.schedule(step)
         for group in coordinator.optimizer.param_groups:
             group["lr"] = lr
@@ -42,7 +45,8 @@ class TrainingStep:
 
     def _backward(self, batch: Batch) -> Tensor:
         """Add the gradient of the batch's mean loss to `p.grad`, in `accumulate` micro-batches; return that loss."""
-        losses, parts = [], split(batch, self._recipe.accumulate)
+        losses = []
+        parts = split(batch, self._recipe.accumulate)
         for part in parts:
             with self._coordinator.micro_batch(is_last=part is parts[-1]):
                 loss = self._loss(part) / self._recipe.accumulate
@@ -55,7 +59,8 @@ class TrainingStep:
             return self._state.task.loss(self._coordinator.network, batch)
 
     def _log_diagnostics(self, step: int, batch: Batch, lr: float) -> None:
-        state, algorithm = self._state, self._coordinator.algorithm
+        state = self._state
+        algorithm = self._coordinator.algorithm
         with state.measured.paused(), state.log.aside("measuring noise and learning rate"):
             with timeline.section("evaluating"), kernels.full_precision():
                 dynamics = diagnostics.measure(algorithm, self._recipe, state.task, self._loss, step, batch, lr)
@@ -63,7 +68,9 @@ class TrainingStep:
 
     def _simulate_straggler(self, computing: Stopwatch) -> None:
         """Sleep for the delay of `slow_learner` and `jitter`, in proportion to the last step's compute time."""
-        recipe, own_rank, step = self._recipe, self._state.learners.rank, self._coordinator.algorithm.step
+        recipe = self._recipe
+        own_rank = self._state.learners.rank
+        step = self._coordinator.algorithm.step
         rank, factor = recipe.slow_rank_and_factor
         late = delay(factor if rank == own_rank else 1.0, recipe.jitter, recipe.seed, own_rank, step)
         if late > 0:

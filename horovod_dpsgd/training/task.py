@@ -209,9 +209,14 @@ class Sampler:
     """
 
     def __init__(self, samples: int, batch: int, parts: int, seed: int, order: Order = "random") -> None:
-        self.samples, self.batch, self.seed, self.order = samples, batch, seed, order
-        self.local, self.steps = batch // parts, samples // batch
-        self._permutation, self._epoch = torch.empty(0), -1
+        self.samples = samples
+        self.batch = batch
+        self.seed = seed
+        self.order = order
+        self.local = batch // parts
+        self.steps = samples // batch
+        self._permutation = torch.empty(0)
+        self._epoch = -1
 
     def indices(self, part: Part) -> Tensor:
         """Return the numbers of the samples of one part, [batch / parts]."""
@@ -222,6 +227,7 @@ class Sampler:
             return (epoch * self.steps * self.batch + places * self.steps + step) % self.samples
         if epoch != self._epoch:
             permutation = torch.randperm(self.samples, generator=generator("data", self.seed, epoch))
-            self._permutation, self._epoch = permutation, epoch
+            self._permutation = permutation
+            self._epoch = epoch
         first += step * self.batch
         return self._permutation[first : first + self.local]

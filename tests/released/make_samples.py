@@ -1,6 +1,6 @@
 """Let commits write small runs and optimizer states from generated data, into samples/VERSION-COMMIT.tar.xz.
 
-    make samples COMMIT=HEAD
+make samples COMMIT=HEAD
 """
 
 import json

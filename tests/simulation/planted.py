@@ -1,6 +1,6 @@
 """Bugs of one line, which show that the simulation can fail.
 
-    python -m tests.simulation 0-299 --plant halved_weights --exitfirst
+python -m tests.simulation 0-299 --plant halved_weights --exitfirst
 """
 
 import importlib

@@ -154,7 +154,8 @@ def make_pieces(folder: Path, parts: Parts, settings: Settings, processes: int) 
     missing: list[tuple[Path, list[RecordedUtterance]]] = []
     for name, utterances in parts.items():
         for start in range(0, len(utterances), PIECE):
-            path, work = folder / f"{name}-{start:08}.npz", utterances[start : start + PIECE]
+            path = folder / f"{name}-{start:08}.npz"
+            work = utterances[start : start + PIECE]
             files[name].append(path)
             if not path.exists() or any(reason == UNREADABLE for _, reason, _ in Piece.load(path).skipped):
                 missing.append((path, work))
@@ -203,7 +204,8 @@ def prepare(output: Path, parts: Parts, settings: Settings, processes: int, titl
         _check_same(folder, parts, settings)
         files = make_pieces(folder, parts, settings, processes)
     say(f"normalizing the features and writing them to {output}")
-    writer, heldout_split = PreparedWriter(output, STREAMS, frame_type, list(parts)), parts["heldout"][0].split
+    writer = PreparedWriter(output, STREAMS, frame_type, list(parts))
+    heldout_split = parts["heldout"][0].split
     senones, silence = _write(writer.parts, files, settings.keep_silence, drops_copies=heldout_split == "train")
     np.save(output / SENONES, senones)
     made_by = {
@@ -226,7 +228,8 @@ def _write(
     """
     pieces = [(part, path) for part, paths in files.items() for path in paths]
     speakers: dict[tuple[str, str], np.ndarray] = defaultdict(lambda: np.zeros((2, sum(STREAMS.values()) + 1)))
-    occurring, silent = {part: np.empty(0, np.int32) for part in files}, np.empty(0, np.int32)
+    occurring = {part: np.empty(0, np.int32) for part in files}
+    silent = np.empty(0, np.int32)
     held_out: set[bytes] = set()
     with bar("writing", 2 * len(pieces), "file") as progress:
         for part, path in pieces:  # the statistics of all utterances are needed before the first can be written
@@ -296,7 +299,8 @@ def _fingerprint(parts: Parts, settings: Settings) -> str:
 
 def _check_same(folder: Path, parts: Parts, settings: Settings) -> None:
     """Raise DataError if the folder has pieces of other files or settings."""
-    path, key = folder / MADE_FOR.name, _fingerprint(parts, settings)
+    path = folder / MADE_FOR.name
+    key = _fingerprint(parts, settings)
     try:
         if not path.exists():
             folder.mkdir(parents=True, exist_ok=True)

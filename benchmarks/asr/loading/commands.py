@@ -77,7 +77,8 @@ def _in_archive(name: str, folder: Path) -> tuple[Path, Excerpt]:
 
 def _emulate(stages: Sequence[Sequence[str]]) -> tuple[str, Excerpt] | None:
     """Return the file and the excerpt that a command reads, or None if one of its programs cannot be emulated."""
-    file, excerpt = "", WHOLE
+    file = ""
+    excerpt = WHOLE
     for program, *words in stages:
         try:
             source, its = KNOWN[program.rpartition("/")[2]](words)
@@ -115,7 +116,8 @@ def _sox(words: Sequence[str]) -> tuple[str, Excerpt]:
     plain = "DGRSqV:"  # options about dither and messages
     _, (file, *words) = getopt.getopt(words, f"{plain}t:")
     flags, (to, *effects) = getopt.getopt(words, f"{plain}t:r:b:e:c:LB")
-    rate, channel = dict(flags).get("-r"), None
+    rate = dict(flags).get("-r")
+    channel = None
     while effects:
         name, value, *effects = effects
         if name == "remix" and value.isdecimal() and channel is None:

@@ -90,7 +90,8 @@ class _Corpus:
     def __init__(self, data: Path, columns: Chosen | None, whole: bool = False) -> None:
         if not data.exists():
             raise DataError(f"{data} is not a folder or a manifest")
-        self.data, self.root = data, data.parent if data.is_file() else data
+        self.data = data
+        self.root = data.parent if data.is_file() else data
         self.has_lists = not whole and (data / "validation_list.txt").is_file()
         self.folders: list[Path] = []
         self.manifests: Manifests | None = None
@@ -100,7 +101,8 @@ class _Corpus:
         if data.is_dir() and not (whole and is_librispeech):
             self.folders = [path for path in subfolders(data) if splits.named_in(path.name)]
         if not is_librispeech:
-            listing, given = Listing(self.root, (*AUDIO, *OTHER_AUDIO)), [data] if data.is_file() else None
+            listing = Listing(self.root, (*AUDIO, *OTHER_AUDIO))
+            given = [data] if data.is_file() else None
             named = Columns(COLUMNS, "text", "--{}-column NAME", columns or {})
             self.manifests = Manifests(listing, named, given, "pass one of them in place of the folder")
             for line in self.manifests.remarks:
@@ -170,9 +172,11 @@ def _hold_out(
     utterances: list[RecordedUtterance], fraction: float, data: Path
 ) -> tuple[list[RecordedUtterance], list[RecordedUtterance]]:
     """Split by speaker, or by utterance if there is only one speaker."""
-    groups, kind = [spoken.speaker.encode() for spoken in utterances], "speakers"
+    groups = [spoken.speaker.encode() for spoken in utterances]
+    kind = "speakers"
     if len({spoken.speaker for spoken in utterances if spoken.words}) == 1:
-        groups, kind = [spoken.name.encode() for spoken in utterances], "utterances of the only speaker"
+        groups = [spoken.name.encode() for spoken in utterances]
+        kind = "utterances of the only speaker"
     sizes = Counter(group for group, spoken in zip(groups, utterances, strict=True) if spoken.words)
     if len(sizes) < 2:
         raise DataError(f"{data} has fewer than two transcripts, so none can be held out")

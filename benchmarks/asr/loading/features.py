@@ -120,7 +120,8 @@ def log_mel(sound: np.ndarray, rate: int) -> np.ndarray:
 
     Frame t begins at 10 t ms. Frames that would extend past the end are left out, so very short audio has none.
     """
-    window, step = int(FRAME_SECONDS * rate), BLOCK_SECONDS * rate
+    window = int(FRAME_SECONDS * rate)
+    step = BLOCK_SECONDS * rate
     blocks = [np.empty((0, MELS), np.float32)]
     for start in range(0, len(sound) - window + 1, step):
         as_in_kaldi = torch.from_numpy(sound[None, start : start + step + window - 1]) * 2**15  # as 16-bit samples

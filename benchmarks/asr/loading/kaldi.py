@@ -46,7 +46,8 @@ UNREADABLE = (
     struct.error, zlib.error,
 )  # fmt: skip
 OFFSET_AND_ROWS = re.compile(r"(?::(\d+))?(\[[\d:, ]*\])?$")  # where an array is in an archive
-BINARY, MAX_NAME_BYTES = b" \0B", 2**12  # what follows the name of an array that is not written as text
+BINARY = b" \0B"  # what follows the name of an array that is not written as text
+MAX_NAME_BYTES = 2**12
 TRANSITIONS = re.compile(r"ali\.\d+(\.gz)?")  # Kaldi's names for alignments of transition-ids, not of pdf-ids
 
 
@@ -145,7 +146,9 @@ class KaldiPart:
     """
 
     def __init__(self, folder: Path, streams: tuple[Stream, ...], ivectors: str | None, alignments: str) -> None:
-        self.folder, self.streams, self.alignments = folder, streams, alignments
+        self.folder = folder
+        self.streams = streams
+        self.alignments = alignments
         file, _, period = (ivectors or "").partition(":")
         if period and not (period.isdecimal() and int(period)):
             raise RecipeError(f"--ivectors {ivectors}: FILE or FILE:PERIOD is expected, in frames")
@@ -160,7 +163,8 @@ class KaldiPart:
 
     def dimensions(self) -> dict[str, int]:
         """Return the dimension of each stream, from the first utterance that has all of them."""
-        damaged, reason = None, ""
+        damaged = None
+        reason = ""
         for name in self.tables[0]:
             try:
                 streams = self._streams(name, self.tables[0][name].shape[0])

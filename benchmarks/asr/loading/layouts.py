@@ -143,7 +143,8 @@ def speech_commands(folder: Path) -> dict[str, list[RecordedUtterance]]:
     heldout, testing = (read_table(folder / file).keys() for file in ("validation_list.txt", "testing_list.txt"))
     parts: dict[str, list[RecordedUtterance]] = {"train": [], "valid": [], "test": []}
     for audio in sorted(below(folder, "**/*_nohash_*.wav")):
-        name, word = f"{audio.parent.name}/{audio.name}", audio.parent.name
+        name = f"{audio.parent.name}/{audio.name}"
+        word = audio.parent.name
         part = "test" if name in testing else "valid" if name in heldout else "train"
         parts[part].append(RecordedUtterance(name, audio.name.partition("_nohash_")[0], (word.lower(),), audio))
     return parts

@@ -62,7 +62,8 @@ def _words(entry: str) -> list[str]:
     if PLAIN.fullmatch(entry) and "||" not in entry:  # shlex is slow, and a table may have a million lines
         return entry.replace("|", " | ").split()
     lexer = shlex.shlex(STDERR_REDIRECT.sub("", entry), posix=True, punctuation_chars=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
+    lexer.whitespace_split = True
+    lexer.commenters = ""
     try:
         return list(lexer)
     except ValueError as error:

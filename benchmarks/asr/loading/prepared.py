@@ -205,7 +205,8 @@ class SubSequences:
     """
 
     def __init__(self, part: Part, length: int) -> None:
-        self.part, self.length = part, length
+        self.part = part
+        self.length = length
         self._first_frames = np.cumsum(part.lengths, dtype=np.int64) - part.lengths
         in_each = part.lengths // length
         self._firsts = np.cumsum(in_each, dtype=np.int64) - in_each  # numbers of each utterance's first sub-sequence
@@ -239,7 +240,8 @@ class Prepared:
     """
 
     def __init__(self, folder: Path, split: str = "heldout") -> None:
-        self.folder, self.manifest = folder, Manifest.read(folder)
+        self.folder = folder
+        self.manifest = Manifest.read(folder)
         if not (scored := self.manifest.part_of(split)):
             raise DataError(
                 f"no part of {folder} is known to be the {split} split. Without --split, its held-out part is scored. "

@@ -41,7 +41,8 @@ class PartWriter:
     """Writes the files of one part. `add` writes frames and states at once, `finish` the tables."""
 
     def __init__(self, folder: Path, dimension: int, frame_type: str) -> None:
-        self.folder, self.dimension = folder, dimension
+        self.folder = folder
+        self.dimension = dimension
         self.frame_type = np.dtype(frame_type).newbyteorder("<")
         self.frames_per_shard = SHARD_BYTES // (dimension * self.frame_type.itemsize)
         self.counts: np.ndarray = np.zeros(0, np.int64)
@@ -131,7 +132,9 @@ class PreparedWriter:
         self, folder: Path, streams: dict[str, int], frame_type: str = "float32", parts: Sequence[str] = PARTS
     ) -> None:
         assert frame_type in FRAME_TYPES
-        self.folder, self.streams, self.frame_type = folder, streams, frame_type
+        self.folder = folder
+        self.streams = streams
+        self.frame_type = frame_type
         check_free(folder)
         dimension = sum(streams.values())
         self.parts = {name: PartWriter(folder / name, dimension, frame_type) for name in parts}

@@ -123,7 +123,9 @@ def holds_predictions(path: Path) -> bool:
 
 def _name_files(cells: Sequence[str], table: Path, listing: Listing) -> bool:
     """Return whether most cells name files. Without suffixes they must also differ, or they may be labels."""
-    scope, names, found = listing.scope(table), {cell.strip() for cell in cells} - {""}, 0
+    scope = listing.scope(table)
+    names = {cell.strip() for cell in cells} - {""}
+    found = 0
     for name in names:
         try:
             found += len(name.encode()) <= MAX_NAME and bool(listing.locate(name, table, scope, "", ""))

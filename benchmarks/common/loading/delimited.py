@@ -135,7 +135,8 @@ class _Lines(Iterator[str]):
     """The lines below the header. Those that a stray quotation mark has drawn into a row can be read again."""
 
     def __init__(self, path: Path, top: int) -> None:
-        self._unread, self._number = islice(text_files.lines(path), top, None), top + 1
+        self._unread = islice(text_files.lines(path), top, None)
+        self._number = top + 1
         self._row: list[str] = []
         self._again: list[str] = []  # in reverse order
 
@@ -168,7 +169,9 @@ def _is_quoted(path: Path, layout: Layout) -> bool:
     A quoted field with a tab and a line break is either one text, or several rows between two stray quotation marks.
     It is the latter if the lines with these marks look like the others: as wide, and with labels that others have too.
     """
-    top, separator, width = layout.top, layout.separator, len(layout.names)
+    top = layout.top
+    separator = layout.separator
+    width = len(layout.names)
 
     def read(quoted: bool) -> Iterator[list[str]]:
         return _reader((f"{line}\n" for line in islice(text_files.lines(path), top, None)), separator, quoted)
@@ -183,7 +186,8 @@ def _is_quoted(path: Path, layout: Layout) -> bool:
     marked = list(filter(_has_stray_quote, read(quoted=False)))
     if any(len(row) != width for row in marked):
         return True
-    unseen, others = [set(column) for column in zip(*marked, strict=True)], 0
+    unseen = [set(column) for column in zip(*marked, strict=True)]
+    others = 0
     for row in read(quoted=False):
         if len(row) == width and not _has_stray_quote(row):
             others += 1

@@ -76,7 +76,8 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
 
 def class_warnings(counts: Counter[str]) -> Iterator[str]:
     """Yield a warning for each reason to suspect that some of these classes are not meant as classes."""
-    names, largest = sorted(counts, key=str.casefold), max(counts.values())
+    names = sorted(counts, key=str.casefold)
+    largest = max(counts.values())
     words = [name for name in names if not NUMBER.fullmatch(name)]
     uses = Counter(item for name in words for item in _items(name, ",;|/+& "))
     lists = [name for name in words if len(_items(name)) > 1 and any(uses[item] > 1 for item in _items(name))]

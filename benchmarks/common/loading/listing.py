@@ -28,7 +28,8 @@ class Listing:
     """
 
     def __init__(self, root: Path, suffixes: tuple[str, ...]) -> None:
-        self.root, self.suffixes = root, suffixes
+        self.root = root
+        self.suffixes = suffixes
         self.counts: dict[str, int] = defaultdict(int)
         self.tables: list[str] = []
         self.lists: list[str] = []
@@ -46,7 +47,8 @@ class Listing:
 
     def sizes(self, parent: Path) -> Counter[str]:
         """Return the number of files below each folder in `parent` that has any, and as "" those in `parent` itself."""
-        prefix, sizes = "".join(f"{name}/" for name in parent.relative_to(self.root).parts), Counter[str]()
+        prefix = "".join(f"{name}/" for name in parent.relative_to(self.root).parts)
+        sizes = Counter[str]()
         for folder, count in self.counts.items():
             if folder.startswith(prefix):
                 sizes[folder.removeprefix(prefix).partition("/")[0]] += count

@@ -77,8 +77,11 @@ class Manifests:
         are_optional: bool = False,
         by_header_only: bool = False,
     ) -> None:
-        self.listing, self.columns, self.choice = listing, columns, choice
-        self.are_optional, self.by_header_only = are_optional, by_header_only
+        self.listing = listing
+        self.columns = columns
+        self.choice = choice
+        self.are_optional = are_optional
+        self.by_header_only = by_header_only
         self.problems: list[str] = []
         self.remarks: list[str] = []
         self._read: dict[Path, dict[str, Rows]] = {}
@@ -160,7 +163,8 @@ class Manifests:
 
     def _manifests(self, headers: dict[str, list[str]]) -> Iterator[Table]:
         """Yield the tables that have the columns, and then, for the other splits, those whose cells show them."""
-        covered, lacking = set[str](), {}
+        covered = set[str]()
+        lacking = {}
         has_numbers = any(name and name.isdecimal() for name in self.columns.chosen.values())
         for relative, header in sorted(headers.items(), key=lambda item: item[0] in self.listing.lists):
             path = self.listing.root / relative

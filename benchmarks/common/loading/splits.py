@@ -90,12 +90,14 @@ def held_out_by_class(
             same side, unless the value is 0.
         fraction: The share to hold out.
     """
-    sizes, leaders = np.bincount(labels), _leaders(names, keys)
+    sizes = np.bincount(labels)
+    leaders = _leaders(names, keys)
     members: dict[int, Counter[int]] = defaultdict(Counter)  # of each group of several samples, by class
     for sample in np.flatnonzero(np.bincount(leaders)[leaders] > 1):
         members[leaders[sample]][labels[sample]] += 1
     by_class = np.split(leaders[np.argsort(labels, kind="stable")], sizes.cumsum())
-    is_held, taken = np.zeros(len(names), bool), Counter[int]()
+    is_held = np.zeros(len(names), bool)
+    taken = Counter[int]()
 
     def take(leader: int, label: int, limit: int) -> None:
         group = members.get(leader) or {label: 1}
@@ -105,7 +107,8 @@ def held_out_by_class(
             taken.update(group)
 
     for label in np.argsort(sizes, kind="stable"):  # rare classes have the fewest groups to choose from
-        groups, wanted = np.unique(by_class[label]), _share(int(sizes[label]), fraction)
+        groups = np.unique(by_class[label])
+        wanted = _share(int(sizes[label]), fraction)
         groups = groups[_shuffled(names[groups].tolist())]
         for leader in groups:
             if taken[label] >= wanted:
@@ -122,7 +125,9 @@ def _leaders(names: np.ndarray, keys: Sequence[np.ndarray]) -> np.ndarray:
     if not keys:
         return np.arange(len(names))
     by_name = np.argsort(names, kind="stable")
-    first, before = np.arange(len(names)), np.arange(0)  # both are in the order of the names
+    # Both are in the order of the names
+    first = np.arange(len(names))
+    before = np.arange(0)
     links = [(key != 0, np.unique(key[key != 0], return_inverse=True)[1]) for key in (key[by_name] for key in keys)]
     while not np.array_equal(first, before):
         before = first.copy()

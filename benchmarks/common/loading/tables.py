@@ -249,7 +249,9 @@ def missing_shards(paths: Sequence[Path]) -> Iterator[str]:
     totals: dict[Path, int] = {}
     for path in paths:
         if match := SHARD.match(path.name):
-            name, number, total = path.parent / match["set"], int(match["number"]), int(match["all"])
+            name = path.parent / match["set"]
+            number = int(match["number"])
+            total = int(match["all"])
             if number in sets[name] or totals.setdefault(name, total) != total:
                 raise DataError(
                     f"{path.parent} holds the files of two uploads, each with all the data: remove those of the "

@@ -21,10 +21,12 @@ def random_box(height: int, width: int, min_crop: float) -> tuple[int, int, int,
     for size, shape, down, across in torch.rand(CROP_ATTEMPTS, 4).tolist():
         area = height * width * (min_crop + size * (1 - min_crop))
         ratio = narrowest * (widest / narrowest) ** shape
-        rows, columns = round(math.sqrt(area / ratio)), round(math.sqrt(area * ratio))
+        rows = round(math.sqrt(area / ratio))
+        columns = round(math.sqrt(area * ratio))
         if 0 < rows <= height and 0 < columns <= width:
             return int(down * (height - rows + 1)), int(across * (width - columns + 1)), rows, columns
-    rows, columns = min(height, round(width / narrowest)), min(width, round(height * widest))
+    rows = min(height, round(width / narrowest))
+    columns = min(width, round(height * widest))
     return (height - rows) // 2, (width - columns) // 2, rows, columns
 
 
@@ -60,7 +62,8 @@ def crop_and_flip(images: Tensor, padding: int, top: Tensor, left: Tensor, mirro
     if not padding:
         return torch.where(mirrored[:, None, None, None], images.flip(3), images)
     batch, channels, height, width = images.shape
-    down, across = torch.arange(height, device=images.device), torch.arange(width, device=images.device)
+    down = torch.arange(height, device=images.device)
+    across = torch.arange(width, device=images.device)
     rows = top[:, None] + down
     columns = left[:, None] + torch.where(mirrored[:, None], across.flip(0), across)
     indices = (rows[:, :, None] * (width + 2 * padding) + columns[:, None, :]).view(batch, 1, height * width)

@@ -101,7 +101,8 @@ def _class_folders(root: Path, without: Sequence[str]) -> dict[str, list[str]]:
 
 def _advice(root: Path) -> str:
     """Return what to do with a folder that has no class folders."""
-    images, archives = _names_of_images(root), sorted(filter(ARCHIVE.fullmatch, os.listdir(root)))
+    images = _names_of_images(root)
+    archives = sorted(filter(ARCHIVE.fullmatch, os.listdir(root)))
     if images and images[0].startswith(UNSORTED.encode()):
         return f"ImageNet's validation images have to be sorted into them; {SORTING}, run in {root}, does it"
     if archives and all(map(ONE_CLASS.fullmatch, archives)):

@@ -54,7 +54,9 @@ class DataFolder:
     """
 
     def __init__(self, data: Path, options: LayoutOptions, legacy: Sequence[str], classes: Sequence[str] = ()) -> None:
-        self.data, self.options, self.known_classes = data, options, classes
+        self.data = data
+        self.options = options
+        self.known_classes = classes
         self.root = data.parent if data.is_file() else data
         self.has_plain_folders = "class_folders_only" in legacy and not classes
         self.takes_anything = "unrecorded_splits" in legacy

@@ -63,7 +63,8 @@ class DataOptions(LayoutOptions):
         defaults = {"interim_samples": None} if "unbounded_evaluations" in recipe.legacy else {}
         options = parse(cls, "data_options", defaults | recipe.data_options)
         data_set = data_set_of(recipe)
-        any_size, size = data_set.any_size, data_set.size
+        any_size = data_set.any_size
+        size = data_set.size
         if not any_size and (unused := sorted(options.model_fields_set & LayoutOptions.model_fields.keys())):
             raise RecipeError(f"data_options: task {recipe.task} has no {unused[0]}: its layout is fixed")
         if not any_size and options.in_memory:

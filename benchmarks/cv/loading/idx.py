@@ -47,7 +47,8 @@ def parse(content: bytes, file: Path, dimensions: int) -> np.ndarray:
 def labelled(contents: dict[Path, bytes]) -> tuple[np.ndarray, np.ndarray]:
     """Return images, uint8 [N, 28, 28], and labels, int64 [N], from the contents of their two files."""
     first, second = contents
-    images, labels = parse(contents[first], first, 3), parse(contents[second], second, 1)
+    images = parse(contents[first], first, 3)
+    labels = parse(contents[second], second, 1)
     if images.shape != (len(labels), 28, 28) or labels.max(initial=0) > 9:
         files = f"{first} {images.shape} and {second.name} {labels.shape}"
         raise DataError(f"{files} are not images of 28 x 28 with a class each, 0 to 9")

@@ -26,7 +26,8 @@ SUFFIXES = (  # first those of torchvision, then others that Pillow decodes
 INSPECTED = 16  # images of each part that are decoded before training starts
 PROBES = 64  # images of each part by which a copy of the data is recognized
 ARRAYS = ("files", "labels", "digests")
-BLOCK, BLOCKS = 2**14, 16  # the bytes in a block, and the most blocks of a file that its digest covers
+BLOCK = 2**14  # bytes
+BLOCKS = 16  # the most blocks of a file that its digest covers
 COMPRESSED = (b"\xff\xd8", b"\x89PNG")  # how JPEG and PNG begin. Any change to the pixels shows in their size or end
 
 
@@ -93,7 +94,8 @@ class ImageFiles:
 
     def with_digests(self, at_most: int | None = None) -> ImageFiles:
         """Read all files, or this many, and return the images with their digests."""
-        digests, root = np.full(len(self.files), UNKNOWN, np.uint64), os.fsencode(self.root)
+        digests = np.full(len(self.files), UNKNOWN, np.uint64)
+        root = os.fsencode(self.root)
         samples = spread(len(digests), at_most or len(digests))
         with bar(f"looking for copies in {self.root}", len(samples), "image", leave=False) as progress:
             for sample in samples:

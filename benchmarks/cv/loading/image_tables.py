@@ -98,7 +98,8 @@ def _disagreement(label_of: dict[str, str]) -> Iterator[str]:
     placed = Counter((file.rpartition("/")[0], label) for file, label in label_of.items() if not file.startswith("/"))
     others = [(folder, label) for folder, label in placed if label not in folder.split("/")]
     if others and len({folder for folder, _ in placed}) > 1:
-        count, (folder, label) = sum(placed[pair] for pair in others), others[0]
+        count = sum(placed[pair] for pair in others)
+        (folder, label) = others[0]
         yield f"its labels are used, not the folders' names, which differ for {count:,} images ({label} in {folder}/)"
 
 

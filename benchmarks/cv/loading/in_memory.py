@@ -46,7 +46,8 @@ class InMemoryImages(Images):
     augmentation: CropAndFlip
 
     def __init__(self, decoded: Decoded, augmentation: CropAndFlip) -> None:
-        self.pixels, self.labels = decoded.pixels, decoded.labels
+        self.pixels = decoded.pixels
+        self.labels = decoded.labels
         self.augmentation = augmentation
 
     def batches(self, requests: Iterable[BatchRequest]) -> Iterator[tuple[Tensor, Tensor]]:

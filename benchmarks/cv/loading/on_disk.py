@@ -41,7 +41,8 @@ class Decoder(Dataset):
     """Decodes batches: `decoder[request]`, in the learner or in a worker process."""
 
     def __init__(self, files: ImageFiles, views: Views) -> None:
-        self.files, self.views = files, views
+        self.files = files
+        self.views = views
 
     def __getitem__(self, request: BatchRequest) -> DecodedBatch | DataError:
         """Return the batch, or the error. Raising it in a worker would bury its message in two tracebacks."""
@@ -90,8 +91,12 @@ class OnDiskImages(Images):
     """
 
     def __init__(self, files: ImageFiles, views: Views, workers: int, ahead: int = 2, pin: bool = False) -> None:
-        self.labels, self.augmentation = files.labels, views
-        self.decoder, self.workers, self.ahead, self.pin = Decoder(files, views), workers, ahead, pin
+        self.labels = files.labels
+        self.augmentation = views
+        self.decoder = Decoder(files, views)
+        self.workers = workers
+        self.ahead = ahead
+        self.pin = pin
         # Loaders are kept, so that their workers live on from one evaluation to the next
         self._idle: list[tuple[DataLoader, _BatchRequests]] = []
         self._logged: set[str] = set()

@@ -13,7 +13,9 @@ from benchmarks.common.cache import cache_folder, key_of
 
 FORMAT = 1  # increase it when the same photo and settings give another copy
 CHECKSUM_BYTES = 4
-RESERVE_BYTES, RESERVE_SHARE = 20 * 2**30, 0.1  # the smaller of these stays free on the disk, for checkpoints
+# The smaller of these stays free on the disk, for checkpoints
+RESERVE_BYTES = 20 * 2**30
+RESERVE_SHARE = 0.1
 
 
 class PhotoCache:
@@ -31,7 +33,8 @@ class PhotoCache:
 
     def get(self, photo: Path, settings: object, make: Callable[[], bytes]) -> bytes:
         """Return what `make` returns, which may depend only on the photo and on the repr of `settings`."""
-        key, stat = key_of((os.path.abspath(photo), settings)), photo.stat()
+        key = key_of((os.path.abspath(photo), settings))
+        stat = photo.stat()
         file = self.folder / key[:2] / key
         state = FORMAT, PIL.__version__, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns  # `cp -p` keeps the mtime
         with suppress(OSError):  # a cache miss

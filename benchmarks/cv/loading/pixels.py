@@ -28,7 +28,8 @@ UNREADABLE = (
 )  # fmt: skip
 DEEP = ("I", "F", "I;16", "I;16L", "I;16B", "I;16N")
 TRANSPARENT = ("RGBA", "LA", "PA", "RGBa")
-PHOTOMETRIC, WHITE_IS_ZERO = 262, 0  # a tag of TIFFs, and its value in those that are stored as negatives
+PHOTOMETRIC = 262  # a tag of TIFFs
+WHITE_IS_ZERO = 0  # its value in those that are stored as negatives
 SIDEWAYS = (5, 6, 7, 8)  # the EXIF orientations that swap width and height
 DEPTHS = (1, 8, 10, 12, 14, 16, 24, 31, 32)  # bits a pixel that cameras and tools use
 
@@ -66,7 +67,8 @@ class Ranges(NamedTuple):
 
 
 USUAL = Ranges()
-INTEGERS, FLOATS = Range(0, 2**16 - 1), Range(0, 1)
+INTEGERS = Range(0, 2**16 - 1)
+FLOATS = Range(0, 1)
 
 
 def read_image(path: Path, ranges: Ranges = USUAL, draft_side: int | None = None) -> Image.Image:

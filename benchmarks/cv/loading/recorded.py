@@ -32,7 +32,8 @@ class Search(NamedTuple):
         """Return the training part and the held-out part, as `layouts.find_parts` does."""
         if not (record := self.record):
             return layouts.find_parts(data, heldout, self.options, may_hold_out, self.legacy)
-        root, options = folder_of(data), self.options
+        root = folder_of(data)
+        options = self.options
         if record.tables and all((root / table).is_file() for table in record.tables):
             options = options.model_copy(update={"manifests": list(record.tables)})
         heldout = [] if record.heldout.split == "train" else [record.heldout.split]
@@ -63,7 +64,8 @@ def count_trained_on(record: DataRecord, images: ImageFiles) -> int:
     """Return how many images are training images: by their contents, or by their paths where none were recorded."""
     if _has_digests(record.train):
         return count_among(images.with_digests().digests, record.train.digests)
-    names, root = set(record.train.names.tolist()), os.fsencode(images.root.absolute())
+    names = set(record.train.names.tolist())
+    root = os.fsencode(images.root.absolute())
     paths = (os.path.join(root, file).split(b"/") for file in images.files)
     return sum(any(b"/".join(path[first:]) in names for first in range(len(path))) for path in paths)
 
@@ -85,7 +87,8 @@ def _restore(record: DataRecord, root: Path, search: Callable[[], list[ImageFile
         ImageFiles(root, record.classes, part.names, part.labels, f"{part.source}, in {root}", digests=part.digests)
         for part in (record.train, record.heldout)
     ]
-    places, reason = [_in_place(part) for part in parts], ""
+    places = [_in_place(part) for part in parts]
+    reason = ""
     if any((files == b"").any() for files in places):
         try:
             found = [part.relative_to(root) for part in search()]
@@ -134,7 +137,8 @@ def _relocated(images: ImageFiles, places: np.ndarray, found: Sequence[ImageFile
     for part in (each.select(~np.isin(each.files, taken)) for each in found):
         for key, file in zip(keys(part), part.files.tolist(), strict=True):
             free[key].append(file)
-    files, gaps = places.tolist(), np.flatnonzero(places == b"")
+    files = places.tolist()
+    gaps = np.flatnonzero(places == b"")
     for sample, key in zip(gaps, keys(images.select(gaps)), strict=True):
         if same := free[key]:
             files[sample] = same.pop(same.index(old) if (old := images.files[sample]) in same else 0)

@@ -27,8 +27,11 @@ class Views:
     """
 
     def __init__(self, center: CenterCrop, min_crop: float = MIN_CROP, flips: bool = True) -> None:
-        self.center, self.min_crop, self.flips = center, min_crop, flips
-        self.size, self.ranges = center.size, center.ranges
+        self.center = center
+        self.min_crop = min_crop
+        self.flips = flips
+        self.size = center.size
+        self.ranges = center.ranges
         self.warnings: set[str] = set()
 
     def __str__(self) -> str:
@@ -77,7 +80,8 @@ class ReducedViews(Views):
         full_width, full_height = pixels.upright_size(image)
         top, left, height, width = random_box(full_height, full_width, self.min_crop)
         rgb = pixels.decoded(image, self.ranges, math.ceil(min(image.size) * self.size / min(height, width)))
-        x, y = rgb.width / full_width, rgb.height / full_height
+        x = rgb.width / full_width
+        y = rgb.height / full_height
         return _resized(rgb.crop((left * x, top * y, (left + width) * x, (top + height) * y)), self.size, self.size)
 
     def _reduced(self, image: Image.Image) -> bytes:

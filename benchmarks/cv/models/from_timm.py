@@ -22,7 +22,8 @@ LOADING_OPTIONS = ("pretrained_cfg", "pretrained_cfg_overlay", "checkpoint_path"
 
 def make(spec: Spec) -> nn.Module:
     """Return a model of timm, which fits pretrained weights to the shape. Raises RecipeError if it cannot."""
-    name, width = spec.name, spec.shape.width
+    name = spec.name
+    width = spec.shape.width
     if width != 1:
         raise RecipeError(f"model {name} is timm's and has a fixed width: leave width at 1, not {width}")
     timm = require("timm", f"model {name}")
@@ -76,7 +77,8 @@ def _arguments(spec: Spec) -> dict[str, Any]:
 
 def _source(name: str) -> tuple[dict[str, Any], str, dict[str, Any]]:
     """Return a model's `pretrained_cfg`, its architecture, and the arguments that its config.json has for that."""
-    models, own_name = require("timm", f"model {name}").models, name.removeprefix(PREFIX)
+    models = require("timm", f"model {name}").models
+    own_name = name.removeprefix(PREFIX)
     source, place = models.parse_model_name(own_name)
     if not source:
         config = models.get_pretrained_cfg(own_name) or models.PretrainedCfg()

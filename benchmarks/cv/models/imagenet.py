@@ -39,7 +39,9 @@ def is_known(name: str) -> bool:
 
 def make(spec: Spec) -> nn.Module:
     """Return a model of torchvision. Raises RecipeError for an unsupported width, channels or options."""
-    name, shape, options = spec.name, spec.shape, spec.options
+    name = spec.name
+    shape = spec.shape
+    options = spec.options
     if shape.width != 1:
         raise RecipeError(f"model {name} is torchvision's and has a fixed width: leave width at 1, not {shape.width}")
     if shape.channels != 3:
@@ -104,10 +106,12 @@ def _weights(name: str) -> Any:
 def _with_head(model: Any, classes: int) -> nn.Module:
     """Return a pretrained model with one head, which is new unless there are as many classes as ImageNet has."""
     if hasattr(model, "AuxLogits"):  # Inception's weights load only with its second head
-        model.aux_logits, model.AuxLogits = False, None
+        model.aux_logits = False
+        model.AuxLogits = None
     if classes != CLASSES:
         path, old = [pair for pair in model.named_modules() if isinstance(pair[1], nn.Linear | nn.Conv2d)][-1]
-        inputs, bias = old.weight.shape[1], old.bias is not None
+        inputs = old.weight.shape[1]
+        bias = old.bias is not None
         new = nn.Linear(inputs, classes, bias) if isinstance(old, nn.Linear) else nn.Conv2d(inputs, classes, 1)
         parent, _, child = path.rpartition(".")
         setattr(model.get_submodule(parent), child, new)

@@ -38,7 +38,8 @@ def inverted_residual(inputs: int, outputs: int, stride: int, expansion: int) ->
 
 
 def mobilenetv2(shape: Shape) -> nn.Module:
-    stem, features = shape.scaled(32), shape.scaled(1280)
+    stem = shape.scaled(32)
+    features = shape.scaled(1280)
     plan = [(shape.scaled(outputs), *more) for outputs, *more in PLAN]
     return network(
         stem=conv_norm(shape.channels, stem, kernel=3),

@@ -22,7 +22,8 @@ def plain(
     """batch_norm: add BatchNorm, for comparison; dropout: before the last two linear layers (0.5 in the papers); init:
     he (arXiv 1502.01852) or torch (PyTorch's default, with which activations shrink from layer to layer).
     """
-    body, hidden = convolutions(plan, shape, batch_norm), shape.scaled(HIDDEN)
+    body = convolutions(plan, shape, batch_norm)
+    hidden = shape.scaled(HIDDEN)
     side = -(-shape.image_size // 2 ** sum(pooled for _, _, pooled in plan))  # halved by each pooling, rounded up
     head = nn.Sequential(
         nn.Flatten(),

@@ -28,7 +28,8 @@ def bottleneck(inputs: int, outputs: int, stride: int, groups: int) -> nn.Module
 
 def resnext29(groups: int, group_channels: int, shape: Shape) -> nn.Module:
     """group_channels: channels of each group in the first stage. The number doubles with every stage."""
-    stem, multiple = shape.scaled(64), math.lcm(groups, 4)
+    stem = shape.scaled(64)
+    multiple = math.lcm(groups, 4)
     inside = groups * group_channels
     outputs = [EXPANSION * shape.scaled(inside * 2**stage, multiple) for stage in range(3)]
     return network(

@@ -45,11 +45,13 @@ def tune(args: argparse.Namespace) -> str:
 
 
 def compare(args: argparse.Namespace) -> str:
-    path, runs = args.output / "runs.jsonl", []
+    path = args.output / "runs.jsonl"
+    runs = []
     if args.what == "demo":
         faults = plan.SITUATIONS["all-at-once"] | ({"rate": None, "deaths": ("killed",)} if why_not() else {})
         name = f"{'a-slow-link,-' * bool(faults['rate'])}a-straggler-and-deaths"
-        methods, args.jobs = ("dpsgd", "ddp", "powersgd"), 3
+        methods = ("dpsgd", "ddp", "powersgd")
+        args.jobs = 3
         runs = [plan.planned(name, method, 0, hosts=not why_not(), **faults) for method in methods]
     elif args.what == "run":
         for seed, situation, method in product(range(args.seeds), args.situations, args.methods):
@@ -65,7 +67,8 @@ def compare(args: argparse.Namespace) -> str:
 
 def main() -> None:
     parser = OneLineParser("python -m benchmarks.measurements.comparison", description=__doc__)
-    add, situations = parser.add_argument, list(plan.SITUATIONS)
+    add = parser.add_argument
+    situations = list(plan.SITUATIONS)
     add("what", nargs="?", choices=["run", "report", "tune", "demo"], default="run", help="default: %(default)s")
     add("--output", type=Path, default=Path("runs/comparison"), metavar="FOLDER", help="default: %(default)s")
     add("--data-dir", type=Path, metavar="FOLDER", help=TEXT_HELP)

@@ -47,10 +47,15 @@ class Job:
     """
 
     def __init__(self, run: Run, task: LanguageTask, initial: Tensor, folder: str, log: IO[str]) -> None:
-        self.run, self.progress = run, learner.SharedProgress(run, initial)
-        self._task, self._folder, self._log, self._secret = task, Path(folder), log, secrets.token_hex()
+        self.run = run
+        self.progress = learner.SharedProgress(run, initial)
+        self._task = task
+        self._folder = Path(folder)
+        self._log = log
+        self._secret = secrets.token_hex()
         listener = socket.create_server(f"{folder}/socket", family=socket.AF_UNIX)
-        self._proxy, self._port = [proxy.__file__, listener.getsockname()], free_address().port
+        self._proxy = [proxy.__file__, listener.getsockname()]
+        self._port = free_address().port
         # Otherwise a restart by torchrun would wait for learners that take its SIGTERM for a preemption
         self._server = ForkServer(listener, kills_on_sigterm=True)
         self._hosts = (f"host{n}" if run.hosts else "127.0.0.1" for n in range(1, hosts_of(run) + 1))
@@ -58,9 +63,12 @@ class Job:
 
     def launch(self, index: int) -> None:
         """Start the launcher of a learner on the next unused host."""
-        run, size, host = self.run, len(self.run.speeds), next(self._hosts)
+        run = self.run
+        size = len(self.run.speeds)
+        host = next(self._hosts)
         meet = f"{'host1' if run.hosts else host}:{self._port}"
-        script, forked = [*self._proxy, "learner", str(index)], [sys.executable, *self._proxy]
+        script = [*self._proxy, "learner", str(index)]
+        forked = [sys.executable, *self._proxy]
         words = [*forked, "torchrun", str(index), "--max-restarts=100", f"--local-addr={host}"]
         if run.method in ELASTIC:
             words = [sys.executable, "-m", "horovod_dpsgd.elastic", "--learners=1", f"--places={size}"]
@@ -68,7 +76,8 @@ class Job:
         elif run.method == "mpirun":  # one launcher starts all
             if index:
                 return
-            words, script = [*mpi.mpirun(size), sys.executable], [*script[:-1], "mpi"]
+            words = [*mpi.mpirun(size), sys.executable]
+            script = [*script[:-1], "mpi"]
         elif run.method in OF_TORCHFT:
             words += ["--standalone"]
         else:
@@ -115,7 +124,8 @@ class Job:
 
     def snapshot(self) -> Tensor | None:
         """Return the mean weights of the living learners, or None if there is none."""
-        batches, alive = self.progress.batches, np.isin(self.progress.pids, list(self._server.children))
+        batches = self.progress.batches
+        alive = np.isin(self.progress.pids, list(self._server.children))
         counted = alive & (batches >= batches.max() / 2)  # DiLoCo's replacements train from scratch until healed
         return self.progress.weights[torch.from_numpy(counted)].mean(0) if counted.any() else None
 
@@ -142,7 +152,8 @@ class Job:
         elif role == "lighthouse":
             from torchft.coordination import LighthouseServer
 
-            bind, limit = f"{'[::]' if self.run.hosts else '127.0.0.1'}:{self._port}", 1000 * TIMEOUT
+            bind = f"{'[::]' if self.run.hosts else '127.0.0.1'}:{self._port}"
+            limit = 1000 * TIMEOUT
             lighthouse = LighthouseServer(bind, min_replicas=1, join_timeout_ms=limit, heartbeat_timeout_ms=limit)
             signal.pause()
             lighthouse.shutdown()
@@ -165,7 +176,8 @@ def measure(run: Run, text: Path, initial: Tensor, logs: Path, marker: Path) -> 
     torch.save(initial, marker)
     paths = [str(path) for path in (text, logs / f"{marker.name}.log", marker)]
     words = [sys.executable, "-m", __name__, json.dumps([vars(run), paths, sorted(os.sched_getaffinity(0))])]
-    env, limit = launching.environment() | {"OMP_NUM_THREADS": "1"}, run.seconds + 2 * START_LIMIT
+    env = launching.environment() | {"OMP_NUM_THREADS": "1"}
+    limit = run.seconds + 2 * START_LIMIT
     try:
         if run.hosts:
             own = {name: env[name] for name in ("PYTHONPATH", "OMP_NUM_THREADS")}
@@ -185,7 +197,8 @@ def _measure_here(run: Run, text: Path, log: Path, marker: Path) -> dict[str, An
     # torchrun's rendezvous calls inspect.stack() often. For the frames of `python -m` that would search all modules.
     inspect.modulesbyfile["<frozen runpy>"] = "runpy"
     inspect.stack()
-    task, initial = learner.language_task(text, run.width), torch.load(marker)
+    task = learner.language_task(text, run.width)
+    initial = torch.load(marker)
     gc.freeze()  # or the garbage collector of each forked process would copy all of PyTorch's objects
     atexit.register(gc.unfreeze)  # or extension modules would report them as leaked
     with TemporaryDirectory() as folder, log.open("w") as out, closing(Job(run, task, initial, folder, out)) as job:
@@ -215,8 +228,13 @@ def _start(job: Job, marker: Path) -> None:
 
 
 def _watch(job: Job) -> tuple[dict[str, Any], list[Tensor]]:
-    run, progress, faults, cpu = job.run, job.progress, job.run.faults(), _cpu_ticks()
-    times, batches, snapshots = [0.0], [0.0], [progress.weights[0].clone()]
+    run = job.run
+    progress = job.progress
+    faults = job.run.faults()
+    cpu = _cpu_ticks()
+    times = [0.0]
+    batches = [0.0]
+    snapshots = [progress.weights[0].clone()]
     while len(times) <= SNAPSHOTS:
         job.serve()
         now = time.monotonic() - progress.start[0]

@@ -14,8 +14,12 @@ from benchmarks.measurements.comparison.plan import BASELINES, OF_TORCHFT, Run
 from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd.training.config import recipe_file
 
-BETA_1, CLIP_NORM = 0.9, 0.25
-PRETRAINING_STEPS, PRETRAINING_BATCH, PRETRAINING_LR, PRETRAINING_BETA_2 = 200, 16, 0.003, 0.95
+BETA_1 = 0.9
+CLIP_NORM = 0.25
+PRETRAINING_STEPS = 200
+PRETRAINING_BATCH = 16
+PRETRAINING_LR = 0.003
+PRETRAINING_BETA_2 = 0.95
 EVALUATIONS = (0.2, 0.85)  # as fractions of the time. No method is recovering from a fault then
 EVALUATION_BATCHES = 5  # as long as an evaluation takes
 
@@ -24,7 +28,8 @@ class SharedProgress:
     """Memory that the learners share with the process that measures them, with a row for each learner."""
 
     def __init__(self, run: Run, initial: Tensor) -> None:
-        self.initial, self.weights = initial, initial.repeat(len(run.speeds), 1).share_memory_()
+        self.initial = initial
+        self.weights = initial.repeat(len(run.speeds), 1).share_memory_()
         # start, end: on the monotonic clock, 0 until then. mean_seconds: what the last evaluation waited for its model
         times = torch.zeros(3, len(run.speeds), dtype=torch.float64).share_memory_().numpy()
         self.start, self.end, self.mean_seconds = times
@@ -85,7 +90,8 @@ def learn(run: Run, index: int, task: LanguageTask, progress: SharedProgress, fo
         """Return the fraction of the time for training, which leaves room for the final mean."""
         return float((time.monotonic() - progress.start[index]) / (run.seconds - progress.mean_seconds[0]))
 
-    model, warmup = network(task, progress.initial), run.settings["warmup"]
+    model = network(task, progress.initial)
+    warmup = run.settings["warmup"]
     adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], (BETA_1, run.settings["beta_2"]), fused=True)
     method = by_torchft if run.method in OF_TORCHFT else by_ddp if run.method in BASELINES else by_dpsgd
     evaluations = len(EVALUATIONS)  # so that a replacement skips those that were due before it had joined
@@ -104,7 +110,8 @@ def learn(run: Run, index: int, task: LanguageTask, progress: SharedProgress, fo
         step.optimizer.step()
         progress.computed[index] += 1
         began = time.monotonic()
-        done, evaluations = evaluations, sum(began >= progress.start[index] + at * run.seconds for at in EVALUATIONS)
+        done = evaluations
+        evaluations = sum(began >= progress.start[index] + at * run.seconds for at in EVALUATIONS)
         if run.is_whole_job and evaluations > done:
             with step.evaluating():
                 progress.mean_seconds[index] = time.monotonic() - began
@@ -123,7 +130,8 @@ def _wait_for_replicas(progress: SharedProgress) -> None:
 
 def _compute_gradients(run: Run, index: int, task: LanguageTask, progress: SharedProgress, step: Step) -> None:
     """Run a batch, and sleep for the rest of the time that a GPU would take."""
-    began, shares = time.monotonic(), run.shares()
+    began = time.monotonic()
+    shares = run.shares()
     seconds = run.batch_seconds * shares[index] / run.speeds[index]
     generator = torch.Generator().manual_seed(hash((run.seed, index, int(progress.computed[index]))))
     chosen = torch.randint(task.samples, (round(run.batch * shares[index]),), generator=generator)

@@ -54,7 +54,8 @@ class TrainingState(NamedTuple):
 
 
 def by_dpsgd(run: Run, learner: TrainingState) -> Iterator[Step]:
-    model, disk = learner.model, learner.folder / os.environ["COMPARISON_HOST"]
+    model = learner.model
+    disk = learner.folder / os.environ["COMPARISON_HOST"]
     options: dict[str, Any] = {"asynchronous": True, "compression": "auto"} if run.method == "dpsgd" else {}
     options |= {"rescale_updates": True, "local_checkpoints": True}
     optimizer = dpsgd.DecentralizedOptimizer(learner.adamw, model, **options)
@@ -68,7 +69,8 @@ def by_ddp(run: Run, learner: TrainingState) -> Iterator[Step]:
     distributed.init_process_group("gloo")
     # Only now, because the ranks may take longer to start
     distributed.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT))
-    first, path = 0, learner.folder / "checkpoint.pt"
+    first = 0
+    path = learner.folder / "checkpoint.pt"
     if path.exists():
         learner.load_state_dict(saved := torch.load(path))
         first = saved["step"]
@@ -105,8 +107,10 @@ def by_torchft(run: Run, learner: TrainingState) -> Iterator[Step]:
     def committed() -> float:
         return float(manager.batches_committed() - manager.current_step() * sum(1 - share for share in run.shares()))
 
-    model, adamw = learner.model, learner.adamw
-    host, timeout = os.environ["COMPARISON_HOST"], timedelta(seconds=run.settings.get("timeout", TIMEOUT))
+    model = learner.model
+    adamw = learner.adamw
+    host = os.environ["COMPARISON_HOST"]
+    timeout = timedelta(seconds=run.settings.get("timeout", TIMEOUT))
     store = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
     manager = Float16Manager(
         torchft.ProcessGroupGloo(timeout), learner.load_state_dict, learner.state_dict,
@@ -117,8 +121,10 @@ def by_torchft(run: Run, learner: TrainingState) -> Iterator[Step]:
     steps = _saving(learner, CHECKPOINT_EVERY, learner.folder / f"{learner.rank}.pt", manager._manager_state_dict)
     if run.method == "diloco":
         embedding, *others = model.children()  # about half of the weights
-        parts, every = [embedding, nn.ModuleList(others)], int(run.settings["fragment_every"])
-        rate, momentum = run.settings["outer_lr"], run.settings["outer_momentum"]
+        parts = [embedding, nn.ModuleList(others)]
+        every = int(run.settings["fragment_every"])
+        rate = run.settings["outer_lr"]
+        momentum = run.settings["outer_momentum"]
         outer = [torch.optim.SGD(part.parameters(), rate, momentum, nesterov=True) for part in parts]
         streaming = {"fragment_sync_delay": 2, "fragment_update_alpha": 0.5, "use_bucketization": True}
         with DiLoCo(manager, parts, adamw, outer, len(parts) * every, **streaming):
@@ -139,7 +145,8 @@ def _saving(learner: TrainingState, every: int, path: Path, state: Callable[[], 
     signal.signal(signal.SIGTERM, lambda *_: preempted.set())
     for step in itertools.count(first):
         yield step
-        is_last, is_leaving = learner.rank == 0 and learner.is_over(), preempted.is_set()
+        is_last = learner.rank == 0 and learner.is_over()
+        is_leaving = preempted.is_set()
         if is_last or is_leaving or (every and (step + 1) % every == 0):
             with atomic_file(path, suffix=str(learner.rank)) as file:
                 torch.save(state() | {"step": step + 1}, file)

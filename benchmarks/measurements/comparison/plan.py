@@ -4,7 +4,9 @@ from dataclasses import dataclass, field
 from itertools import cycle
 from typing import Any
 
-FIRST_DEATH, DEATH_EVERY, PREEMPTION_AT = 40, 60, 70  # seconds
+FIRST_DEATH = 40  # seconds
+DEATH_EVERY = 60  # seconds
+PREEMPTION_AT = 70  # seconds
 # Seconds after which every method gives up on a silent host. torchft needs more than 10 to heal a replica here
 TIMEOUT = 15
 
@@ -53,7 +55,8 @@ class Run:
         return [max(1, round(self.batch * speed)) / self.batch for speed in self.speeds]
 
 
-STRAGGLER, SLOW_LINK = (1, 1, 1, 0.5), "4mbit+25ms"
+STRAGGLER = (1, 1, 1, 0.5)
+SLOW_LINK = "4mbit+25ms"
 SITUATIONS: dict[str, dict[str, Any]] = {
     "fast-network": {},
     "slow-link": {"rate": SLOW_LINK},
@@ -103,7 +106,8 @@ TUNED: dict[tuple[str, str], dict[str, float]] = {
 }
 # These use the settings of a method that computes the same update, or nearly so
 TUNED_AS = {"torchft": "ddp", "elastic": "dpsgd", "torchrun": "dpsgd", "mpirun": "dpsgd"}
-ELASTIC, OF_TORCHFT = ("dpsgd", "elastic"), ("torchft", "diloco")
+ELASTIC = ("dpsgd", "elastic")
+OF_TORCHFT = ("torchft", "diloco")
 BASELINES = ("ddp", "powersgd", *OF_TORCHFT)
 METHODS = ("dpsgd", *BASELINES)
 NAMES = {

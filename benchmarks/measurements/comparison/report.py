@@ -58,7 +58,8 @@ def _draw(columns: dict[str, list[Result]], path: Path) -> None:
     styles = dict(zip(NAMES, [*figures.STYLES.values(), {}], strict=True))
     for axes, (title, column) in zip(grid, columns.items(), strict=True):
         for method, runs in grouped(column, lambda result: result["method"]).items():
-            times, losses = runs[0]["times"], np.array([run["losses"] for run in runs])
+            times = runs[0]["times"]
+            losses = np.array([run["losses"] for run in runs])
             (line,) = axes.plot(times, np.median(losses, 0), label=NAMES[method], **styles[method])
             axes.fill_between(times, losses.min(0), losses.max(0), color=line.get_color(), alpha=0.15, linewidth=0)
         axes.set(title=title, xlabel="seconds", ylabel="held-out loss" if axes is grid[0] else "")

@@ -61,7 +61,8 @@ def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: in
     jobs: how many runs start and end together, so that they meet the same load on the machine.
     """
     text = find_text(data_dir)
-    runs, failed = missing(runs, read(path), text.name), 0
+    runs = missing(runs, read(path), text.name)
+    failed = 0
     packages = ["torch", *(["torchft"] if any(run.method in OF_TORCHFT for run in runs) else [])]
     if not all(map(find_spec, packages)):
         raise UserError(f"torchft is missing: leave it out of --methods, or {INSTALL}")

@@ -43,7 +43,8 @@ def runs_of(what: str, method: str, seed: int, seconds: int | None) -> list[Run]
         busy = {"seconds": seconds or 5, "speeds": (1, 1), "batch": 1, "batch_seconds": 0}
         return [planned(f"width-{width}", method, seed, width=width, **busy) for width in WIDTHS]
     speeds = (1, 1, 1 / 2, 1 / 5) if what == "stragglers" else (1, 1, 1, 1)
-    deaths, method = () if method == "torchrun" else ("killed",), "dpsgd" if method == "asynchronous" else method
+    deaths = () if method == "torchrun" else ("killed",)
+    method = "dpsgd" if method == "asynchronous" else method
     return [planned(what, method, seed, seconds=seconds or 90, speeds=speeds, batch_seconds=0.1, deaths=deaths)]
 
 

@@ -32,7 +32,8 @@ from horovod_dpsgd.terminal.command_line import OneLineParser, count
 from horovod_dpsgd.training.config import from_recipe, recipe_file
 from horovod_dpsgd.training.task import Part, Sampler
 
-ROOT, STEP_SECONDS = Path(__file__).parents[3], 0.2
+ROOT = Path(__file__).parents[3]
+STEP_SECONDS = 0.2
 COLUMNS = {"batches": 0, "time spent computing, %": 1, "MB that a site sends": 1, "held-out loss": 3}  # with decimals
 
 
@@ -43,21 +44,26 @@ def learn(args: argparse.Namespace) -> None:
     recipe = recipe_file.load("novels-cpu", ROOT / "benchmarks/nlp/recipes", keys)
     task = tasks.find(recipe.task)(recipe, True)
     torch.manual_seed(seed)
-    model, schedule = task.make_model(), from_recipe.make_schedule(recipe, task.samples)
+    model = task.make_model()
+    schedule = from_recipe.make_schedule(recipe, task.samples)
     options: dict[str, Any] = {"asynchronous": kind == "asynchronous", "rescale_updates": True}
     options["compression"] = float(compression) if compression.isdigit() else compression
     optimizer = dpsgd.DecentralizedOptimizer(from_recipe.make_optimizer(recipe, model), model, **options)
     sampler = Sampler(task.samples, recipe.batch_size, dpsgd.size(), seed)
     batches = task.train_batches(sampler.indices(Part(step, dpsgd.rank())) for step in itertools.count())
     _, steps = next(optimizer.epochs(1, range(args.steps)))
-    computing, taken, started, sent_before = 0.0, 0, time.perf_counter(), bytes_sent()
+    computing = 0.0
+    taken = 0
+    started = time.perf_counter()
+    sent_before = bytes_sent()
     for _ in steps:
         before = time.perf_counter()
         optimizer.zero_grad()
         task.loss(model, next(batches)).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), recipe.clip_norm or math.inf)
         time.sleep(max(0, before + STEP_SECONDS - time.perf_counter()) if options["asynchronous"] else 0)
-        computing, taken = computing + time.perf_counter() - before, taken + 1
+        computing = computing + time.perf_counter() - before
+        taken = taken + 1
         optimizer.param_groups[0]["lr"] = schedule(optimizer.steps_taken)
         optimizer.step()
     own = [taken * dpsgd.size(), 100 * computing / (time.perf_counter() - started), (bytes_sent() - sent_before) / 1e6]
@@ -73,7 +79,8 @@ def measure(args: argparse.Namespace, method: str, seed: int) -> dict[str, float
     """Run a job. Raises MachineError if it fails."""
     with tempfile.TemporaryDirectory() as name:
         variables = [f"PYTHONPATH={ROOT}", "OMP_NUM_THREADS=1", f"XDG_CACHE_HOME={cache_folder('texts').parents[1]}"]
-        folder, python = Path(name), ["env", *variables, sys.executable, "-m"]
+        folder = Path(name)
+        python = ["env", *variables, sys.executable, "-m"]
         (folder / "secret").write_text(secrets.token_hex(32))
         options = ["--places=4", "--min-learners=4", "--learners=2", "--meet=host1:29400", "--max-restarts=0"]
         script = [__file__, f"--steps={args.steps}", "--learner", method, str(seed), name]

@@ -21,8 +21,11 @@ from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 from horovod_dpsgd.training.storage.run_log import METRICS
 
-HOSTS, RANKS, LOG_EVERY = "host1:2,host2:2", 4, 20
-WARMUP_STEPS, STEPS = 40, 300
+HOSTS = "host1:2,host2:2"
+RANKS = 4
+LOG_EVERY = 20
+WARMUP_STEPS = 40
+STEPS = 300
 TRAIN = [str(Path(__file__).parents[2] / "cv/train.py"), "--synthetic", "--batch-size=500", f"--log-every={LOG_EVERY}"]
 TRAIN += ["--recipe=mnist"]
 
@@ -44,7 +47,8 @@ def measure(launcher: list[str]) -> np.ndarray:
     with TemporaryDirectory() as folder, Path(folder, "log").open("w") as log:
         options = ["--set=ranks_per_learner=host", f"--max-steps={STEPS + 2 * WARMUP_STEPS}", f"--output={folder}/run"]
         job = subprocess.Popen([*launcher, *TRAIN, *options], stdout=log, stderr=log, cwd=folder)
-        metrics, readings = Path(folder, "run", METRICS), []
+        metrics = Path(folder, "run", METRICS)
+        readings = []
         for step in WARMUP_STEPS, WARMUP_STEPS + STEPS:
             while job.poll() is None and not (metrics.exists() and metrics.read_text().count("\n") * LOG_EVERY >= step):
                 time.sleep(0.02)

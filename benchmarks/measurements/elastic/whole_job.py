@@ -28,9 +28,14 @@ from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 
-STEP_SECONDS, NOTICE, TIMEOUT = 0.25, 30, 600  # the last two in steps
-SAVE_AT, EVALUATE_AT, LEAVE_AT = 50, 65, 80
-FIRST_HOSTS, SPARE = ("host1", "host2", "host3", "host4"), "host5"
+STEP_SECONDS = 0.25
+NOTICE = 30  # steps
+TIMEOUT = 600  # steps
+SAVE_AT = 50
+EVALUATE_AT = 65
+LEAVE_AT = 80
+FIRST_HOSTS = ("host1", "host2", "host3", "host4")
+SPARE = "host5"
 MODES: dict[str, dict[str, Any]] = {
     "asynchronous": {"asynchronous": True, "compression": "auto"},
     "synchronous": {"compression": 72},  # with TCP's headers, messages of 64 would not quite fit into a step
@@ -42,7 +47,8 @@ def learn(mode: str, seed: int, folder: Path) -> None:
     """Train, and append the time, the step and the `marker` to a file. Only the spare host trains the marker."""
     host = os.uname().nodename
     torch.manual_seed(seed)
-    layers, marker = torch.nn.Sequential(*(torch.nn.Linear(250, 250) for _ in range(8))), torch.zeros(2048)
+    layers = torch.nn.Sequential(*(torch.nn.Linear(250, 250) for _ in range(8)))
+    marker = torch.zeros(2048)
     groups: list[dict[str, Any]] = [{"params": layers.parameters()}, {"params": [marker.requires_grad_()], "lr": 0.1}]
     adam = torch.optim.AdamW(groups, lr=1e-4, weight_decay=0)
     while host == SPARE and not (folder / "vacancy").exists():
@@ -55,7 +61,8 @@ def learn(mode: str, seed: int, folder: Path) -> None:
         with optimizer.checkpointing(folder / host, every=SAVE_AT):
             for epoch, batches in optimizer.epochs(TIMEOUT, range(EVALUATE_AT)):
                 for _ in batches:
-                    end, inputs = time.time() + STEP_SECONDS, torch.randn(8, 250)
+                    end = time.time() + STEP_SECONDS
+                    inputs = torch.randn(8, 250)
                     optimizer.zero_grad()
                     torch.nn.functional.mse_loss(layers(inputs), inputs).backward()
                     marker.grad = torch.full_like(marker, -float(host == SPARE))
@@ -86,7 +93,8 @@ def observe(folder: Path, launchers: dict[str, subprocess.Popen[bytes]]) -> dict
         times = [[when for when, at, _ in lines(host) if step - 3 <= at < step + 12] for host in hosts]
         return max(after - before for each in times for before, after in pairwise(each)) / STEP_SECONDS - 1
 
-    costs, staying = {"checkpoint": longest_pause(SAVE_AT), "evaluation": longest_pause(EVALUATE_AT)}, FIRST_HOSTS[:-1]
+    costs = {"checkpoint": longest_pause(SAVE_AT), "evaluation": longest_pause(EVALUATE_AT)}
+    staying = FIRST_HOSTS[:-1]
     arrived, stepped = (max(lines(host)[index][0] for host in FIRST_HOSTS) for index in (0, 1))
     costs["start"] = (stepped - arrived) / STEP_SECONDS
     wait(lambda: lines(staying[0])[-1][1] >= LEAVE_AT)
@@ -107,7 +115,8 @@ def measure(mode: str, seed: int) -> dict[str, float]:
         command = [sys.executable, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=4", "--min-learners=4"]
         command += ["--meet=host1:29400", "--silence=15", f"--grace={NOTICE * STEP_SECONDS}"]
         command += ["-m", "benchmarks.measurements.elastic.whole_job", "--learner", mode, str(seed), folder]
-        env, hosts = os.environ | {"DPSGD_SECRET": secrets.token_hex(), "OMP_NUM_THREADS": "1"}, (*FIRST_HOSTS, SPARE)
+        env = os.environ | {"DPSGD_SECRET": secrets.token_hex(), "OMP_NUM_THREADS": "1"}
+        hosts = (*FIRST_HOSTS, SPARE)
         launchers = {host: subprocess.Popen([*on_host(host), *command], env=env, stderr=log) for host in hosts}
         return observe(Path(folder), launchers)  # after an error the launchers end with the emulated hosts
 

@@ -37,7 +37,8 @@ class ForkServer:
     """
 
     def __init__(self, listener: socket.socket, kills_on_sigterm: bool = False) -> None:
-        self._listener, self._kills_on_sigterm = listener, kills_on_sigterm
+        self._listener = listener
+        self._kills_on_sigterm = kills_on_sigterm
         self.children: dict[int, Child] = {}  # by process ID
         self._pmi_files: list[int] = []  # when one is closed, MPICH kills the rest of its job
 
@@ -55,7 +56,8 @@ class ForkServer:
     def kill(self, pid: int) -> None:
         """Kill a child unless it has ended, and pass its exit status to its proxy."""
         os.kill(pid, signal.SIGKILL)
-        child, status = self.children.pop(pid), os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        child = self.children.pop(pid)
+        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         os.close(child.pidfd)
         with child.proxy, suppress(ConnectionError):  # the proxy may have ended
             child.proxy.sendall(f"{status}\n".encode())

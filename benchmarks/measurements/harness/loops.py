@@ -24,7 +24,8 @@ from horovod_dpsgd.training.config.from_recipe import make_optimizer
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.task import split, to_device
 
-BARE, OURS = "bare PyTorch loop", "horovod_dpsgd's loop"
+BARE = "bare PyTorch loop"
+OURS = "horovod_dpsgd's loop"
 # Untimed steps of a round: the first, which may initialize something, and the last, whose end is not recorded
 UNTIMED = 2
 
@@ -45,7 +46,8 @@ class Timed:
         task.train_batches = self._train_batches  # type: ignore[method-assign]
 
     def _train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
-        self.request_times, self._making = [], []
+        self.request_times = []
+        self._making = []
         for batch in self._batches(self._record_requests(indices)):
             self._making.append(time.perf_counter() - self.request_times[-1])
             yield batch

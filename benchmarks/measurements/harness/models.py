@@ -8,7 +8,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-VOCABULARY, CONTEXT, WIDTH, HEADS, LAYERS = 8192, 128, 256, 8, 6
+VOCABULARY = 8192
+CONTEXT = 128
+WIDTH = 256
+HEADS = 8
+LAYERS = 6
 LANGUAGE_MODEL = "gpt-small"
 MLPS = {"mlp": 1024, "mlp-large": 3240}  # by width: two layers with 2.1 and 21 million weights
 MNIST = "mnist"  # the MLP of the default recipe

@@ -38,7 +38,9 @@ from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.config import recipe_file
 
 BENCHMARKS = Path(__file__).resolve().parents[2]
-LAYOUT, BFLOAT16, COMPILED = "data_options.channels_last=true", "amp=true", "compile=true"
+LAYOUT = "data_options.channels_last=true"
+BFLOAT16 = "amp=true"
+COMPILED = "compile=true"
 VARIANTS = {  # settings of this project's loop, for images
     "channels-last": [LAYOUT],
     "bf16": [BFLOAT16],

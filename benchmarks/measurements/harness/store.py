@@ -22,7 +22,8 @@ class ResultStore:
     """
 
     def __init__(self, path: Path, packages: Sequence[str] = ("torch",), defaults: Row | None = None) -> None:
-        self._path, self._defaults = path, defaults or {}
+        self._path = path
+        self._defaults = defaults or {}
         versions = {"python": platform.python_version()} | {name: installed.version(name) for name in packages}
         # Noted now, since the clone may change during a long measurement
         self.provenance = {"commit": git_revision(), "versions": versions, "machine": machine.in_words()}

@@ -29,7 +29,9 @@ class SimulatedLearners:
     """Updates `weights` in place, as real learners with these settings would. Without a topology, that is SSGD."""
 
     def __init__(self, weights: Tensor, split: Split, make_optimizer: MakeOptimizer, settings: Settings) -> None:
-        self._weights, self._settings, topology = weights, settings, settings.topology
+        self._weights = weights
+        self._settings = settings
+        topology = settings.topology
         self._stack = nn.ParameterList([weights])  # shares their memory
         self._optimizer = make_optimizer(self._stack)  # one is enough for all, unless each rescales its updates
         self._outer = OuterUpdate(settings.outer, FlatParameters(self._stack)) if settings.outer else None
@@ -53,7 +55,8 @@ class SimulatedLearners:
         if self._rescaled:
             self._rescaled.update(step, gradients, lr)
         else:
-            self._stack[0].grad, self._optimizer.param_groups[0]["lr"] = gradients, lr
+            self._stack[0].grad = gradients
+            self._optimizer.param_groups[0]["lr"] = lr
             self._optimizer.step()
             self._optimizer.zero_grad()
         if settings.mix_after_update:
@@ -85,7 +88,8 @@ class RescaledOptimizers:
     def __init__(
         self, weights: Tensor, split: Split, make_optimizer: MakeOptimizer, topology: Topology, settings: Settings
     ) -> None:
-        self._split, self._topology = split, topology
+        self._split = split
+        self._topology = topology
         self._models = [nn.ParameterList(split(row)) for row in weights]
         self._optimizers = list(map(make_optimizer, self._models))
         self._rescalers = [
@@ -129,12 +133,15 @@ class CompressedExchange:
     """The exchanges of `compression=ratio`, with a codec for each learner."""
 
     def __init__(self, weights: Tensor, split: Split, topology: Topology, ratio: float, is_like_adam: bool) -> None:
-        self._topology, self._weights = topology, [list(split(row)) for row in weights]
-        layout, groups = FlatParameters(nn.ParameterList(self._weights[0])), [0] * len(self._weights[0])
+        self._topology = topology
+        self._weights = [list(split(row)) for row in weights]
+        layout = FlatParameters(nn.ParameterList(self._weights[0]))
+        groups = [0] * len(self._weights[0])
         self._codecs = [ModuloCodec(layout, ratio, topology, groups, has_bounded_updates=is_like_adam) for _ in weights]
 
     def mix(self, step: int) -> None:
-        topology, learners = self._topology, list(zip(self._codecs, self._weights, strict=True))
+        topology = self._topology
+        learners = list(zip(self._codecs, self._weights, strict=True))
         if (number := topology.exchange(step)) is not None:
             messages = [c.encode(number, own, own[0].new_zeros(c.numel, dtype=c.dtype)) for c, own in learners]
             matrix = topology.matrix(step).tolist()

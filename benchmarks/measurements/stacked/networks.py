@@ -21,7 +21,8 @@ class Networks:
     """Computes losses of networks that differ only in their weights. Raises ModelError if they cannot be stacked."""
 
     def __init__(self, task: Task, device: str) -> None:
-        self._task, self._device = task, device
+        self._task = task
+        self._device = device
         self._single = task.make_model().to(device).eval()
         if running_statistics(self._single):
             raise ModelError("networks with BatchNorm cannot be stacked: it changes its statistics in place")
@@ -45,7 +46,8 @@ class Networks:
         """Return the held-out loss and error (percent) of one network with the weights [numel]."""
         self._single.load_state_dict(self.named(weights), strict=False)  # without buffers
         scores = [self._task.score(self._single, batch) for batch in self._heldout]
-        samples, errors = sum(score.samples for score in scores), sum(score.errors or 0 for score in scores)
+        samples = sum(score.samples for score in scores)
+        errors = sum(score.errors or 0 for score in scores)
         return sum(score.loss for score in scores) / samples, 100 * errors / samples
 
     def losses(self, weights: Tensor, batch: Batch) -> Tensor:
@@ -63,7 +65,8 @@ class _Loss(nn.Module):
 
     def __init__(self, task: Task, model: nn.Module) -> None:
         super().__init__()
-        self._task, self.model = task, model
+        self._task = task
+        self.model = model
 
     def forward(self, *batch: Tensor) -> Tensor:
         return self._task.loss(self.model, batch)
@@ -89,7 +92,8 @@ class UnrolledLSTM(nn.Module):
         super().__init__()
         if not (lstm.bidirectional and lstm.batch_first and lstm.bias) or lstm.dropout or lstm.proj_size:
             raise ModelError("only bidirectional LSTMs, batch first, without dropout and projection, can be stacked")
-        self.layers, self.hidden = lstm.num_layers, lstm.hidden_size
+        self.layers = lstm.num_layers
+        self.hidden = lstm.hidden_size
         for name, p in lstm.named_parameters():
             self.register_parameter(name, p)
 

@@ -54,7 +54,9 @@ class StackedRun:
     """
 
     def __init__(self, recipe: Recipe, weights: Tensor, samples: int, networks: Networks) -> None:
-        self.recipe, self.weights, self._networks = recipe, weights, networks
+        self.recipe = recipe
+        self.weights = weights
+        self._networks = networks
         self.schedule = make_schedule(recipe, samples)
         settings = make_settings(recipe, samples, len(weights), range(len(weights)))
         self.learners = SimulatedLearners(
@@ -109,7 +111,8 @@ def train(recipes: Sequence[Recipe], task: Task, learners: int) -> list[StackedR
 
 def _batches(recipes: Sequence[Recipe], task: Task, learners: int, steps: int) -> Iterator[Batch]:
     """Yield the batches of each step, as tensors [R n, B, ...]. Those of a seed are made once."""
-    first, seeds = recipes[0], sorted({recipe.seed for recipe in recipes})
+    first = recipes[0]
+    seeds = sorted({recipe.seed for recipe in recipes})
     seed_of = torch.tensor([seeds.index(recipe.seed) for recipe in recipes], device=first.device)
     parts = [Part(step, part) for step in range(steps) for part in range(learners)]
     samplers = [Sampler(task.samples, first.batch_size, learners, seed, task.order) for seed in seeds]

@@ -42,7 +42,8 @@ GRIDS: dict[str, tuple[Any, ...]] = {
     "outer_lr": (0.2, 0.4, 0.7, 1.0, 1.4),
     "outer_momentum": (0.2, 0.5, 0.8, 0.9, 0.95),
 }
-TUNING_SEED, TUNING_LENGTH = 100, 1 / 4
+TUNING_SEED = 100
+TUNING_LENGTH = 1 / 4
 MIN_TUNING_STEPS = 800  # a shorter run mostly shows how soon the model leaves its first plateau
 DDP_LENGTHS = (1, 3 / 4, 1 / 2, 1 / 4, 1 / 8, 1 / 16)  # the lengths of DDP's runs, as fractions of the steps
 
@@ -108,7 +109,8 @@ def best_table(ddp: Run, args: argparse.Namespace, results: Results) -> str:
 def untuned_table(ddp: Run, args: argparse.Namespace, results: Results) -> str:
     """Return the table of the loss above DDP's in short runs with DDP's settings, for the largest --learners."""
     runs = [replace(ddp, steps=tuning_steps(ddp), seed=seed) for seed in range(args.seeds)]
-    learners, rows = max(args.learners), []
+    learners = max(args.learners)
+    rows = []
     for method in ("compressed", "slow-momentum"):
         gaps = [results.loss(replace(run, method=method, learners=learners)) - results.loss(run) for run in runs]
         rows.append([NAMES[method], str(learners), _settings(ddp), median_and_range(gaps, 3)])
@@ -120,7 +122,8 @@ def _settings(run: Run) -> str:
 
 
 def compare(args: argparse.Namespace) -> str:
-    results, batch = Results(find_text(args.data_dir), args.output, args.reuse_older), max(args.learners) * args.batch
+    results = Results(find_text(args.data_dir), args.output, args.reuse_older)
+    batch = max(args.learners) * args.batch
     steps = args.steps or results.task.samples // batch
     if steps * batch > results.task.samples:
         raise UserError(f"the text has only {results.task.samples // batch} batches: reduce --steps")

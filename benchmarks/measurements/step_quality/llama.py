@@ -9,8 +9,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-HEADS, LAYERS = 2, 2
-INITIAL_STD, ROTARY_BASE = 0.02, 10_000
+HEADS = 2
+LAYERS = 2
+INITIAL_STD = 0.02
+ROTARY_BASE = 10_000
 TOKENS_AT_ONCE = 64  # so that their logits stay in a CPU's cache
 
 
@@ -57,7 +59,9 @@ class Llama:
 
 def _cross_entropy_gradients(hidden: Tensor, head: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
     """Return the gradients of each learner's mean cross entropy, without holding the logits of all tokens at once."""
-    count, grad_hidden, grad_head = targets.shape[1], torch.empty_like(hidden), torch.empty_like(head)
+    count = targets.shape[1]
+    grad_hidden = torch.empty_like(hidden)
+    grad_head = torch.empty_like(head)
     for learner, table in enumerate(head):
         transposed = table.T.contiguous()  # once, in the layout in which every block multiplies by it
         grad_transposed = torch.zeros_like(transposed)

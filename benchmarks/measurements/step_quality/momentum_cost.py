@@ -17,7 +17,9 @@ def main() -> None:
     workload = models.make("resnet18", 16, 96, seed=0)
     model = workload.make_model()
     adamw = torch.optim.AdamW(model.parameters(), fused=True)
-    momentum, factors, percentages = SlowMomentum(adamw), [2.0 for _ in model.parameters()], []
+    momentum = SlowMomentum(adamw)
+    factors = [2.0 for _ in model.parameters()]
+    percentages = []
     for _ in range(1 + ROUNDS):  # the first allocates the state
         plain = added = 0.0
         for _ in range(INTERVAL):
@@ -27,7 +29,8 @@ def main() -> None:
             adamw.step()
             stepped = time.perf_counter()
             momentum.step(START_STEP, 2.0, factors)
-            plain, added = plain + stepped - start, added + time.perf_counter() - stepped
+            plain = plain + stepped - start
+            added = added + time.perf_counter() - stepped
         percentages.append(100 * added / plain)
     print(f"slow_momentum adds {median_and_range(percentages[1:], 1)} % to a step")
 

@@ -19,7 +19,11 @@ from benchmarks.measurements.step_quality.llama import Llama
 from benchmarks.measurements.step_quality.training import BETA_1, CLIP_NORM, COMPRESSION, WARMUP, WEIGHT_DECAY
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 
-WIDTH, BATCH, LR, BETA_2 = 32, 128, 0.016, 0.99  # the best for DDP, and for four compressed learners
+# The best for DDP, and for four compressed learners
+WIDTH = 32
+BATCH = 128
+LR = 0.016
+BETA_2 = 0.99
 
 
 @exit_on_user_error()
@@ -31,7 +35,8 @@ def main() -> None:
     args = parser.parse_args()
     torch.set_flush_denormal(True)
     task = language_task(find_text(args.data_dir), width=64)
-    llama, steps = Llama(task.classes, WIDTH), task.samples // BATCH
+    llama = Llama(task.classes, WIDTH)
+    steps = task.samples // BATCH
     model = nn.ParameterList(p.clone() for p in llama.split(llama.initial(args.seed)))
     adamw = torch.optim.AdamW(model, LR, (BETA_1, BETA_2), weight_decay=WEIGHT_DECAY, fused=True)
     optimizer = dpsgd.DecentralizedOptimizer(

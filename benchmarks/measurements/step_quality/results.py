@@ -33,7 +33,9 @@ class Results:
     """
 
     def __init__(self, text: Path, path: Path, reuses_older: bool = False) -> None:
-        self.task, self._text, self._reuses_older = language_task(text, width=64), text.name, reuses_older
+        self.task = language_task(text, width=64)
+        self._text = text.name
+        self._reuses_older = reuses_older
         self._store = ResultStore(path, defaults={"width": DEFAULT_WIDTH})
         self._inputs = {"code": code_digest(), "tokens": self.task.known_by()}
         self.older_commits: dict[str, set[str]] = {}

@@ -13,7 +13,10 @@ from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.mixing import Mixing
 
 COMPRESSION = 64
-BETA_1, WEIGHT_DECAY, CLIP_NORM, WARMUP = 0.9, 0.1, 1.0, 0.2
+BETA_1 = 0.9
+WEIGHT_DECAY = 0.1
+CLIP_NORM = 1.0
+WARMUP = 0.2
 
 
 @dataclass(frozen=True)
@@ -58,7 +61,9 @@ def make_settings(run: Run) -> Settings:
 
 def train(run: Run, task: LanguageTask) -> float:
     """Return the held-out loss of the learners' mean weights."""
-    llama, n, settings = Llama(task.classes, run.width), run.learners, make_settings(run)
+    llama = Llama(task.classes, run.width)
+    n = run.learners
+    settings = make_settings(run)
     weights = llama.initial(run.seed).repeat(n, 1)
 
     def adamw(model: nn.Module) -> torch.optim.Optimizer:
@@ -72,5 +77,6 @@ def train(run: Run, task: LanguageTask) -> float:
         gradients = llama.gradients(at, tokens.unflatten(0, (n, -1)))
         done = (step + 1) / (run.steps + 1)
         learners.step(step + offset, gradients, run.lr * min(done / WARMUP, (1 - done) / (1 - WARMUP)))
-    mean, batches = weights.mean(0, keepdim=True), [tokens for (tokens,) in task.shard_batches("heldout", 0, 1)]
+    mean = weights.mean(0, keepdim=True)
+    batches = [tokens for (tokens,) in task.shard_batches("heldout", 0, 1)]
     return sum(len(tokens) * float(llama.loss(mean, tokens[None])) for tokens in batches) / sum(map(len, batches))

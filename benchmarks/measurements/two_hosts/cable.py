@@ -16,13 +16,17 @@ import sys
 import time
 from collections import deque
 
-TUNSETIFF, ETHERNET_FRAMES = 0x400454CA, 0x1002  # of linux/if_tun.h: IFF_TAP | IFF_NO_PI
-SIOCSIFNAME, SIOCETHTOOL, ETHTOOL_SSET = 0x8923, 0x8946, 2
+TUNSETIFF = 0x400454CA  # of linux/if_tun.h
+ETHERNET_FRAMES = 0x1002  # IFF_TAP | IFF_NO_PI
+SIOCSIFNAME = 0x8923
+SIOCETHTOOL = 0x8946
+ETHTOOL_SSET = 2
 
 
 def _tap(name: str, speed: str = "") -> int:
     """Create a device. It gets its name last, because world.sh then moves it to a host."""
-    device, first_name = os.open("/dev/net/tun", os.O_RDWR), f"tap{os.getpid()}".encode()
+    device = os.open("/dev/net/tun", os.O_RDWR)
+    first_name = f"tap{os.getpid()}".encode()
     fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", first_name, ETHERNET_FRAMES))
     with socket.socket() as control:
         if speed:
@@ -34,7 +38,8 @@ def _tap(name: str, speed: str = "") -> int:
 
 
 def main() -> None:
-    ends, latency = [_tap(name, *sys.argv[4:]) for name in sys.argv[1:3]], float(sys.argv[3]) / 1000
+    ends = [_tap(name, *sys.argv[4:]) for name in sys.argv[1:3]]
+    latency = float(sys.argv[3]) / 1000
     frames: deque[tuple[float, int, bytes]] = deque()  # when and where each arrives
     while True:
         timeout = max(0, frames[0][0] - time.monotonic()) if frames else None

@@ -59,7 +59,8 @@ class TextClassifier(TextModel):
             raise DataError(f"{data} has the labels {abridged(sorted(unknown))}, but the run only {known}")
         own = samples[learners.rank :: learners.size]
         batches = (self._batch(own[at : at + EVALUATION_BATCH]) for at in range(0, len(own), EVALUATION_BATCH))
-        logits, name = self._logits(self._make_model(), batches), f"{len(samples):,} samples from {data}"
+        logits = self._logits(self._make_model(), batches)
+        name = f"{len(samples):,} samples from {data}"
         evaluation = classification.evaluate(logits, self._classes, name, len(samples), learners)
         return evaluation._replace(trained_on=self._trained_on(samples))
 
@@ -68,7 +69,8 @@ class TextClassifier(TextModel):
         return count_among(labelled.digests(texts), self.record.train.digests) if self.record else 0
 
     def _read(self, data: Path, split: str | None, speaks: bool) -> Sequence[Sample]:
-        options, remark = self._options, say if speaks else lambda _line: None
+        options = self._options
+        remark = say if speaks else lambda _line: None
         folder, part, text = layouts.scored_part(data, ["passages"], split, labelled.NOT_A_CLASS)
         names = {path: layouts.END.sub("", path.name) for path in text.paths}
         if text.reader or not (self._is_of_passages and set(names.values()) & set(self._classes)):
@@ -93,7 +95,9 @@ class TextClassifier(TextModel):
             yield logits_of(model, batch), batch[1]
 
     def predict(self, request: Request) -> Iterator[Prediction]:
-        model, texts, truncated = self._make_model(), inputs.read(request, [self._options.text_column, "text"]), 0
+        model = self._make_model()
+        texts = inputs.read(request, [self._options.text_column, "text"])
+        truncated = 0
         while some := list(islice(texts, EVALUATION_BATCH)):
             encoded = self._encoded([each.text.strip() for each in some]).to(self.recipe.device)
             truncated += int((encoded.attention_mask.sum(1) == self._tokenizer.model_max_length).sum())
@@ -110,7 +114,8 @@ class TextClassifier(TextModel):
     def _make_model(self) -> nn.Module:
         if self.has_config:
             return self.loaded(hugging_face.saved_model("AutoModelForSequenceClassification", self.files))
-        encoder, options = self.recipe.model.removeprefix(hugging_face.PREFIX), self.recipe.model_options
+        encoder = self.recipe.model.removeprefix(hugging_face.PREFIX)
+        options = self.recipe.model_options
         return self.loaded(make_classifier(encoder, len(self._classes), options.get("lora_rank", 0), may_fetch=True))
 
     @cached_property

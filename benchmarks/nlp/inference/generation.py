@@ -19,15 +19,22 @@ class Continuation:
     """The text after a prompt, up to one of the tokens `ends`. With `put` and `end` it is a streamer for `generate`."""
 
     def __init__(self, prompt: list[int], ends: Collection[int], spelling: Spelling, request: Request) -> None:
-        self.text, self.has_ended = "", False
-        self._tokens, self._ends, self._spelling, self._request = list(prompt), ends, spelling, request
+        self.text = ""
+        self.has_ended = False
+        self._tokens = list(prompt)
+        self._ends = ends
+        self._spelling = spelling
+        self._request = request
         self._decoder = codecs.getincrementaldecoder("utf-8")("replace")
 
     def generate(self, model: Any, context: int) -> None:
         """Sample from the model, which reads at most the last `context` tokens."""
         torch.manual_seed(self._request.seed % 2**64)  # for each input, so that it does not depend on the others
-        temperature, device = self._request.temperature, next(model.parameters()).device
-        is_greedy, limit, kept = temperature < GREEDY_BELOW, len(self._tokens) + self._request.max_new_tokens, context
+        temperature = self._request.temperature
+        device = next(model.parameters()).device
+        is_greedy = temperature < GREEDY_BELOW
+        limit = len(self._tokens) + self._request.max_new_tokens
+        kept = context
         while not self.has_ended and len(self._tokens) < limit:
             window = torch.tensor([self._tokens[-kept:]], device=device)
             if is_plain(model):

@@ -96,7 +96,8 @@ class LanguageModel(TextModel):
             figures = evaluate_together(model, task, learners, part, advance).figures(task)
         if part == "train":  # the task knows these only for its held-out part
             figures |= {"word_perplexity": None, "unigram_loss": None}
-        spelling, counts = encoder and Spelling(encoder, self._by_lines, self._is_chat), torch.zeros(2).long()
+        spelling = encoder and Spelling(encoder, self._by_lines, self._is_chat)
+        counts = torch.zeros(2).long()
         for batch in task.shard_batches(part, learners.rank, learners.size):
             pairs = batch[0].unfold(1, 2, 1)  # each predicted token, after the one before it
             scored = (pairs[batch[1][:, 1:]] if self._is_chat else pairs.flatten(0, 1)).tolist()
@@ -112,7 +113,8 @@ class LanguageModel(TextModel):
     # ---- predict ----
 
     def predict(self, request: Request) -> Iterator[Prediction]:
-        spelling, model = Spelling(self._encoder, self._by_lines, self._is_chat), self._make_model()
+        spelling = Spelling(self._encoder, self._by_lines, self._is_chat)
+        model = self._make_model()
         if not all(weight.isfinite().all() for weight in model.parameters()):
             raise ModelError(f"{self.run} has diverged, and its weights are not finite: try --best or --step")
         context, ends = self._prepare_generation(model)
@@ -157,7 +159,8 @@ class LanguageModel(TextModel):
 
     def _question(self, given: inputs.Input) -> tuple[list[int], set[int]]:
         """Return the tokens that precede the answer in training, and the special token that ends it, if any."""
-        template, tokenizer = self._tokenizer.chat_template, self._encoder.tokenizer
+        template = self._tokenizer.chat_template
+        tokenizer = self._encoder.tokenizer
         records = dialogues.Dialogues((), None, (), [given.column], self._tokenizer, template, answers_only=True)
         part = records.with_open_answer(given.text, given.others)
         ((start, end),) = part.answers
@@ -185,7 +188,8 @@ class LanguageModel(TextModel):
     @cached_property
     def _tokenizing(self) -> SavedTokenizer | ExistingTokenizer:
         """Where the chat template and the end token are. A run may have saved its tokenizer without them."""
-        saved, given = self.saved_tokenizer(self._is_chat), self._options.tokenizer
+        saved = self.saved_tokenizer(self._is_chat)
+        given = self._options.tokenizer
         if given and self._is_chat and not for_transformers(saved).special_tokens_map:
             return ExistingTokenizer(given, may_fetch=True, marks_answers=True)
         return saved

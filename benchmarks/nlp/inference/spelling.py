@@ -16,7 +16,8 @@ class Spelling:
 
     def __init__(self, encoder: Encoder, by_lines: bool, is_chat: bool) -> None:
         self._tokenizer = tokenizer = encoder.tokenizer
-        self._added, self._is_chat = tokenizer.get_added_tokens_decoder(), is_chat
+        self._added = tokenizer.get_added_tokens_decoder()
+        self._is_chat = is_chat
         self._is_byte_level = tokenizer.decoder is not None and tokenizer.decoder.decode([NEWLINE]) == "\n"
         self._word = tokenizer.encode("a", add_special_tokens=False).ids
         line_end = encoder.line_end if by_lines else tokenizer.encode("\n", add_special_tokens=False).ids

@@ -18,7 +18,9 @@ DATE = datetime(2024, 7, 26)  # for templates that print today's date, so that a
 DATE_CODES = "".join(f"|replace('%{code}', '{DATE:%{code}}')" for code in [*"aAbBcdDeFHIjmMpSTxXyYzZ", "-d", "-m"])
 # transformers passes no functions to a template, so a macro replaces its clock.
 FIXED_CLOCK = "{% macro strftime_now(format) %}{{ format" + DATE_CODES + " }}{% endmacro %}\n"
-MARK, ANSWER_MARK = "Zq7markX", "Zq7answerX"  # letters and digits, which no template escapes or trims
+# Letters and digits, which no template escapes or trims
+MARK = "Zq7markX"
+ANSWER_MARK = "Zq7answerX"
 NOT_TEXT = ("role", "weight", "id", "tool_call_id", "tool_calls")
 
 
@@ -26,7 +28,8 @@ class Conversation:
     """A conversation as a tokenizer's chat template renders it, with `variables` such as the tools."""
 
     def __init__(self, tokenizer: Any, messages: list[Message], variables: dict[str, Any]) -> None:
-        self.tokenizer, self.messages = tokenizer, messages
+        self.tokenizer = tokenizer
+        self.messages = messages
         self.template = tokenizer.get_chat_template(tools=variables["tools"])
         self.variables = variables | {"chat_template": FIXED_CLOCK + self.template}
         functions = [call["function"] for message in messages for call in message.get("tool_calls", ())]
@@ -49,7 +52,8 @@ class Conversation:
 
     def omitted(self) -> set[str]:
         """Return the names of the conversation's parts that the text lacks."""
-        marked, names = deepcopy(self.messages), []
+        marked = deepcopy(self.messages)
+        names = []
 
         def mark(name: str) -> str:
             names.append(name)
@@ -78,8 +82,10 @@ class Conversation:
         """
         if not indices:
             return []
-        offsets, last = self._offsets(indices), indices[-1]
-        short, whole = self._short_history(last), self.messages[: last + 1]
+        offsets = self._offsets(indices)
+        last = indices[-1]
+        short = self._short_history(last)
+        whole = self.messages[: last + 1]
         is_local = len(short) == len(whole) or self._last_turn(short) == self._last_turn(whole)
         spans = []
         for index in indices:
@@ -100,7 +106,8 @@ class Conversation:
         """Return where the content before each of these messages ends in the text, if one rendering can show that."""
         marked = self._render(_marked(self.messages, {index - 1: f"{MARK}{index}X" for index in indices}))
         pieces = re.split(rf"{MARK}(\d+)X", marked)
-        texts, found = pieces[::2], map(int, pieces[1::2])
+        texts = pieces[::2]
+        found = map(int, pieces[1::2])
         return dict(zip(found, accumulate(map(len, texts)), strict=False)) if "".join(texts) == self.text else {}
 
     def _short_history(self, index: int) -> list[Message]:

@@ -93,8 +93,10 @@ def find(
     if data_dir is None:
         raise DataError(f"task {task} needs --data-dir DIR (or --synthetic): {corpus.help}")
     files = SplitFiles.recorded(record, data_dir) or _search(corpus, data_dir, heldout, usual_names_only)
-    train, kept = files.train, files.heldout
-    train, kept = dialogues.select(train, columns, tokenizing), kept and dialogues.select(kept, columns, tokenizing)
+    train = files.train
+    kept = files.heldout
+    train = dialogues.select(train, columns, tokenizing)
+    kept = kept and dialogues.select(kept, columns, tokenizing)
     for text in filter(None, (train, kept)) if may_fetch else ():
         for line in text.remarks:
             say(line)

@@ -130,7 +130,8 @@ class Dialogues(Text):
             context = others.pop("context") if isinstance(others.get("context"), str) else None
             prompt = _paragraphs(prompt, others.pop("input", None), context)
         end = getattr(self.tokenizer, "eos_token", None) or ""
-        prompt, answer = _paragraphs(prompt), _paragraphs(answer).removesuffix(end)
+        prompt = _paragraphs(prompt)
+        answer = _paragraphs(answer).removesuffix(end)
         if not self.template:
             gap = "" if prompt[-1:].isspace() or answer[:1].isspace() else "\n"
             prompt = _paragraphs(others.pop("system", None), prompt + gap)
@@ -154,7 +155,8 @@ class Dialogues(Text):
         return self._with_answers(Conversation(self.tokenizer, chat, variables), len(chat) - last if last else 0)
 
     def _with_answers(self, conversation: Conversation, first: int) -> Part:
-        omitted, trained = conversation.omitted(), []
+        omitted = conversation.omitted()
+        trained = []
         warnings = {f"the model's chat template leaves out {name}" for name in omitted}
         for index, message in enumerate(conversation.messages[first:], first):
             if message["role"] != "assistant":

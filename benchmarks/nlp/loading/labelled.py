@@ -48,7 +48,8 @@ class Reader(NamedTuple):
 
     def parts(self, files: SplitFiles) -> tuple[list[Sample], list[Sample]]:
         """Return the samples of the training split, and those of the held-out split if there is one."""
-        train, schema = self.part(files.train, files.folder, "train"), self.schema(files.train.paths[0])
+        train = self.part(files.train, files.folder, "train")
+        schema = self.schema(files.train.paths[0])
         # Numbers without names in the training split can only be matched by number
         reader = self if schema or not are_numbers({label for _, label in train}) else self._replace(uses_schemas=False)
         return train, reader.part(files.heldout, files.folder, files.split, schema) if files.heldout else []
@@ -58,8 +59,14 @@ class Reader(NamedTuple):
 
     def part(self, part: Text, folder: Path, name: str, schema: Sequence[str] = ()) -> list[Sample]:
         """Return the samples that have both a text and a label. schema: the classes of files that name none."""
-        columns, say, missing, schema_of = self.columns, self.say, self.missing, cache(self.schema)
-        samples, skipped, sizes, markers = [], [], Counter[Path](), Counter[str]()
+        columns = self.columns
+        say = self.say
+        missing = self.missing
+        schema_of = cache(self.schema)
+        samples = []
+        skipped = []
+        sizes = Counter[Path]()
+        markers = Counter[str]()
         for source, place, text, value in _rows(part, folder, name, columns):
             if isinstance(value, Path):  # a file or folder is never named after a missing value
                 label = value.name
@@ -109,7 +116,8 @@ def find(data: Path, split: str, reader: Reader, usual_names_only: bool = False)
 
 def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> Parts:
     """Read the files, and split them if they have no held-out split. Raises DataError for unusable data."""
-    data, say = files.data, reader.say
+    data = files.data
+    say = reader.say
     train, heldout = reader.parts(files)
     if not heldout:
         say(f"there is no validation part: {splits.FRACTION:.0%} of each class are held out")
@@ -153,7 +161,8 @@ def _unread(data: Path, folder: Path, train: Text, heldout: Sequence[Path], colu
     Raises DataError if one of them could just as well be the training data: it lies in a folder above, or it has the
     same name in another format, and other texts.
     """
-    first, read = train.paths[0], {*train.paths, *heldout}
+    first = train.paths[0]
+    read = {*train.paths, *heldout}
     nearby = [path for place in first.parents if place.is_relative_to(data) for path in sorted(place.iterdir())]
     unread = {text.paths[0]: text for text in layouts.each_file(nearby, layouts.TABLES) if text.paths[0] not in read}
     home = folder / "data" if first.is_relative_to(folder / "data") else folder

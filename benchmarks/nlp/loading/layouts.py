@@ -197,7 +197,8 @@ def each_file(paths: Iterable[Path], ends: Collection[str]) -> list[Text]:
 
 def _single(path: Path) -> Text:
     """Return the part in one file. The usual scripts for enwik8 and text8 encode it, and keep the text in NAME.raw."""
-    text, raw = Text((_resolve_link(path),)), path.with_name(f"{path.name}.raw")
+    text = Text((_resolve_link(path),))
+    raw = path.with_name(f"{path.name}.raw")
     if raw.is_file() and (code := encoded_as(text)):
         return Text((_resolve_link(raw),), remarks=(f"{path} holds {code}, not text: {raw.name} is used",))
     return text
@@ -305,7 +306,8 @@ def _entries(folder: Path) -> list[Path]:
 
 def _folders(folder: Path) -> list[Path]:
     """Return the folders in a folder that may hold a text. In the hub's cache that is the current snapshot."""
-    snapshots, newest = folder / "snapshots", folder / "refs" / "main"
+    snapshots = folder / "snapshots"
+    newest = folder / "refs" / "main"
     if snapshots.is_dir():
         current = snapshots / newest.read_text().strip() if newest.is_file() else snapshots
         return [current] if current != snapshots and current.is_dir() else _folders(snapshots)

@@ -56,7 +56,8 @@ def _message(given: Message) -> Message:
     message = {OTHER_KEYS.get(key, key): value for key, value in given.items() if value is not None}
     role = str(message.get("role")).lower()
     if role == "function_call":  # ShareGPT has a role for what OpenAI's older format has as a key
-        role, message["function_call"] = "assistant", message.pop("content", None)
+        role = "assistant"
+        message["function_call"] = message.pop("content", None)
     message["role"] = OTHER_ROLES.get(role, role)
     if message["role"] not in ROLES:
         raise ValueError(f"needs a role, one of {', '.join(ROLES)}")

@@ -126,7 +126,8 @@ def line_parts(pieces: Iterable[str]) -> Iterator[Part]:
 
     The cuts do not depend on the text that follows later.
     """
-    rest, begins = "", True
+    rest = ""
+    begins = True
     for piece in pieces:
         lines = (rest + piece).split("\n")
         for number, line in enumerate(lines, 1):
@@ -135,7 +136,8 @@ def line_parts(pieces: Iterable[str]) -> Iterator[Part]:
                 match = BEFORE_A_WORD.match(line, start, start + MAX_CHARACTERS)
                 end = match.end() if match else start + MAX_CHARACTERS
                 yield Part(line[start:end], begins, ends=False)
-                start, begins = end, False
+                start = end
+                begins = False
             rest = line[start:]
             if number < len(lines):  # the last line continues in the next piece
                 yield Part(_bare(rest), begins)

@@ -27,7 +27,8 @@ from horovod_dpsgd.system.files import sha256, sync, write_whole
 from horovod_dpsgd.terminal.progress import bar, say
 
 FORMAT = 3  # of the cached files: increase it when the same text gives other tokens
-TOKENS, MANIFEST = "tokens.bin", "manifest.json"
+TOKENS = "tokens.bin"
+MANIFEST = "manifest.json"
 CHARACTERS = 2**20  # in a batch for the tokenizer
 SAVE_SECONDS = 5.0  # between two saves of the progress: the work that an interruption can cost
 
@@ -57,8 +58,10 @@ class Tokens:
     def split(self, at: int) -> tuple[Tokens, Tokens]:
         """Return the tokens before `at` and the rest. Words and lines are divided in proportion."""
         pieces = np.array_split(self.numbers[at:], 1 + (len(self.numbers) - at) // unigram.AT_ONCE)
-        counts, share = unigram.count(pieces, self.vocabulary), at / max(len(self.numbers), 1)
-        words, lines = int(share * self.words), int(share * self.lines)
+        counts = unigram.count(pieces, self.vocabulary)
+        share = at / max(len(self.numbers), 1)
+        words = int(share * self.words)
+        lines = int(share * self.lines)
         return (
             Tokens(self.numbers[:at], self.counts - counts, words, lines, self.tokenizer),
             Tokens(self.numbers[at:], counts, self.words - words, self.lines - lines, self.tokenizer),
@@ -120,7 +123,9 @@ class Progress:
 
 def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
     """Tokenize the text, and continue if an earlier attempt was interrupted."""
-    path, before, done = folder / TOKENS, text.state(), _resumed(folder, encoder)
+    path = folder / TOKENS
+    before = text.state()
+    done = _resumed(folder, encoder)
     say(f"tokenizing {name}, {text.characters:,} characters, once for all runs")
     todo = text.parts()
     earlier = sum(part.characters for part in islice(todo, done.parts))
@@ -168,12 +173,14 @@ def _resumed(folder: Path, encoder: Encoder) -> Progress:
 
 
 def _batches(parts: Iterable[Part]) -> Iterator[list[Part]]:
-    batch, characters = [], 0
+    batch = []
+    characters = 0
     for part in parts:
         batch.append(part)
         characters += 1 + len(part.text)
         if characters >= CHARACTERS:
             yield batch
-            batch, characters = [], 0
+            batch = []
+            characters = 0
     if batch:
         yield batch

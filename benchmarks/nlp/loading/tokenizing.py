@@ -36,7 +36,8 @@ END_OF_TEXT = "<|endoftext|>"
 NEWLINE = "Ċ"  # "\n" in byte-level tokenizers
 LINE_ENDS = ("[SEP]", "</s>", END_OF_TEXT)  # used as line ends with tokenizers that drop or do not know "\n"
 UNKNOWN_LETTER = "\ue000"  # a private-use code point, which no vocabulary has
-FIRST, ANSWER = 2**31, 2**30  # bits that mark the first token of a conversation, and the tokens of its answers
+FIRST = 2**31  # the bit that marks the first token of a conversation
+ANSWER = 2**30  # the bit that marks the tokens of its answers
 TOKEN = ANSWER - 1  # the bits of the token itself
 
 
@@ -155,7 +156,8 @@ class TrainedTokenizer:
         if self.model_type and not self.by_lines:
             # For some models, such as Qwen2, AutoTokenizer keeps only the vocabulary and applies its own rules
             rules = hugging_face.reloaded_tokenizer(_wrapped(tokenizer), self.model_type).backend_tokenizer
-            tokenizer.normalizer, tokenizer.pre_tokenizer = rules.normalizer, rules.pre_tokenizer
+            tokenizer.normalizer = rules.normalizer
+            tokenizer.pre_tokenizer = rules.pre_tokenizer
         unknown = library.AddedToken(UNKNOWN, lstrip=self.by_lines, special=True)  # lstrip: with the space before it
         trainer = library.trainers.BpeTrainer(
             vocab_size=self.vocabulary,
@@ -275,7 +277,8 @@ def _add_line_ends(tokenizer: tokenizers.Tokenizer) -> bool:
     line_end = next((name for name in LINE_ENDS if tokenizer.token_to_id(name) is not None), None)
     if joined not in without_line_end or line_end is None:
         return False
-    library, substitutes = _library(), {"\n": line_end}
+    library = _library()
+    substitutes = {"\n": line_end}
     if (unknown := getattr(tokenizer.model, "unk_token", None)) and tokenizer.token_to_id(UNKNOWN) is None:
         substitutes[UNKNOWN] = unknown
     steps = [library.normalizers.Replace(*pair) for pair in substitutes.items()]
@@ -289,7 +292,8 @@ def _add_line_ends(tokenizer: tokenizers.Tokenizer) -> bool:
 
 def read_tokenizer(path: Path) -> tokenizers.Tokenizer:
     """Read a tokenizer.json. Raises DataError if it is missing or damaged."""
-    content, library = text_files.read(path), _library()
+    content = text_files.read(path)
+    library = _library()
     try:
         return library.Tokenizer.from_str(content)
     except Exception as error:  # the library raises plain Exception

@@ -106,7 +106,8 @@ def legacy_config(name: str, folder: Path, vocabulary: int) -> PretrainedConfig 
     """
     if not (folder / "config.json").exists():
         return None
-    saved, base = saved_config(folder), _read("AutoConfig", name, may_fetch=False)
+    saved = saved_config(folder)
+    base = _read("AutoConfig", name, may_fetch=False)
     if _language_part(saved) is not saved:
         return saved
     text = _language_part(base)  # not `saved`: its padding token is the tokenizer's, and would freeze that embedding
@@ -172,7 +173,8 @@ def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: boo
 
     option: the name of `length` in data_options. Raises RecipeError if the model is no encoder, or takes fewer tokens.
     """
-    config, tokenizer = _read("AutoConfig", name, may_fetch), tokenizer_of(name, may_fetch)
+    config = _read("AutoConfig", name, may_fetch)
+    tokenizer = tokenizer_of(name, may_fetch)
     if tokenizer.cls_token_id is None or tokenizer.sep_token_id is None:
         raise RecipeError(f"model {PREFIX}{name} is not an encoder like BERT: its tokenizer lacks [CLS] or [SEP]")
     positions = getattr(config, "max_position_embeddings", USUAL_LENGTH)

@@ -25,10 +25,12 @@ def logits(model: Any, hidden: Tensor) -> Tensor:
 @torch.no_grad()
 def probe(model: Any) -> None:
     """Note in the model whether the two functions above give exactly its logits. Some models also scale them."""
-    tokens, training = torch.tensor([[1, 2, 3, 4]]), model.training
+    tokens = torch.tensor([[1, 2, 3, 4]])
+    training = model.training
     if "logits_to_keep" in inspect.signature(model.forward).parameters:
         output = model.eval()(input_ids=tokens, use_cache=False, output_hidden_states=True)
-        hidden, width = output.hidden_states[-1], model.get_output_embeddings().weight.shape[-1]
+        hidden = output.hidden_states[-1]
+        width = model.get_output_embeddings().weight.shape[-1]
         fits = hidden.shape == (*tokens.shape, width)
         model.has_separable_output = fits and torch.equal(logits(model, hidden).float(), output.logits.float())
         model.train(training)

@@ -90,7 +90,8 @@ class CausalAttention(nn.Module):
 
     def __init__(self, width: int, heads: int, dropout: float) -> None:
         super().__init__()
-        self.heads, self.dropout = heads, dropout
+        self.heads = heads
+        self.dropout = dropout
         self.inputs = nn.Linear(width, 3 * width)  # queries, keys and values
         self.output = nn.Linear(width, width)
 

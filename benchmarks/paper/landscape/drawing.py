@@ -95,7 +95,8 @@ def densities(probes: Mapping[str, Sequence[tuple[np.ndarray, np.ndarray]]], nam
     nodes = [values for pairs in probes.values() for values, _ in pairs]
     if not nodes:
         return figure
-    low, high = min(v.min() for v in nodes), max(v.max() for v in nodes)
+    low = min(v.min() for v in nodes)
+    high = max(v.max() for v in nodes)
     at = np.linspace(low - 0.05 * (high - low), high + 0.05 * (high - low), 1500)
     peak = MIN_DENSITY
     for run, pairs in probes.items():

@@ -28,7 +28,8 @@ class Objective:
         self._model = model
         self.parameters = FlatParameters(model)
         self.buffers = running_statistics(model)
-        self.loss_of, self.batches = loss, batches
+        self.loss_of = loss
+        self.batches = batches
         self.samples = sum(len(batch[0]) for batch in batches)
         self.dimension = sum(p.numel() for p in self.parameters.parameters)
 

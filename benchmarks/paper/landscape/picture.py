@@ -42,7 +42,8 @@ class Picture(ABC):
     value_options: tuple[str, ...] = ("seed",)  # options that change the value at a point
 
     def __init__(self, landscape: Landscape, options: Options) -> None:
-        self.landscape, self.options = landscape, options
+        self.landscape = landscape
+        self.options = options
         self.objective = landscape.objective
 
     @property

@@ -38,7 +38,8 @@ def plane(points: Sequence[Tensor], spare: Tensor) -> tuple[Tensor, Tensor, list
     which has the coordinates (1, 0). With two points, v is the part of `spare` that is orthogonal to u. Raises
     ValueError if the points (or the spare direction) lie on one line.
     """
-    origin, second = points[0], points[1]
+    origin = points[0]
+    second = points[1]
     u = second - origin
     length = u.norm()
     towards = points[2] - origin if len(points) > 2 else spare

@@ -46,7 +46,8 @@ class Smoothness(NamedTuple):
 def smoothed(objective: Objective, w: Tensor, sigma: float, pairs: int, seed: int) -> Smoothed:
     """Estimate L~ and its gradient at w from antithetic pairs of draws, d and -d: terms linear in d cancel."""
     losses: list[float] = []
-    mean, squares = torch.zeros_like(w), 0.0
+    mean = torch.zeros_like(w)
+    squares = 0.0
     slopes: list[Tensor] = []
     for number, d in enumerate(_draws(objective, sigma, pairs, seed), 1):
         (loss, g), (opposite_loss, opposite_g) = (objective.loss_and_gradient(w + shift) for shift in (d, -d))

@@ -75,7 +75,8 @@ class Landscape:
 
     def __init__(self, runs: list[Run], task: Task, device: str, samples: int, at_once: int) -> None:
         self.runs = runs
-        self.task, self.device = task, device
+        self.task = task
+        self.device = device
         self.model = task.make_model().to(device).eval()
         batches = list(self._sample(samples, at_once))
         self.objective = Objective(self.model, partial(task.loss, self.model), batches)
@@ -135,7 +136,8 @@ def open_runs(
     first = runs[0].recipe
     for run in runs[1:]:
         for key in LANDSCAPE:
-            one, other = getattr(first, key), getattr(run.recipe, key)
+            one = getattr(first, key)
+            other = getattr(run.recipe, key)
             if one != other:
                 raise UserError(f"{runs[0].name} and {run.name} share no landscape: {key} {one!r} and {other!r}")
     overrides = {key: value for key, value in (("data_dir", data_dir), ("device", device)) if value is not None}

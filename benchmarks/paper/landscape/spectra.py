@@ -70,7 +70,8 @@ class Eigenvalues(OfEachRun):
 
 def _stable_rates(run: Run, curvature: float) -> list[str]:
     """Return the rates up to which SSGD, and DPSGD with the run's topology, are stable at this curvature."""
-    recipe, learners = run.recipe, run.learners
+    recipe = run.recipe
+    learners = run.learners
     if recipe.optimizer != "sgd" or not curvature > 0:
         return ["-", "-"]
     graph = topology.create(recipe.topology, learners, recipe.seed, [0] * learners)
@@ -130,7 +131,8 @@ def _mass(probes: Sequence[tuple[np.ndarray, np.ndarray]], low: float, high: flo
 
 def extremes(picture: Picture, w: Tensor, top: int, tolerance: float = 1e-3) -> dict[str, Any]:
     """Return the extreme eigenvalues at w; NaN if the loss is not finite. tolerance: as for `extreme_eigenvalues`."""
-    objective, options = picture.objective, picture.options
+    objective = picture.objective
+    options = picture.options
     start = objective.gaussian(generator("eigenvalues", options.seed)).to(objective.parameters.dtype)
     try:
         with objective.hessian(w) as apply:

@@ -94,7 +94,8 @@ class Plane(ThroughSolutions):
             raise UserError(f"a plane goes through two or three runs, not {len(landscape.runs)}")
         super().__init__(landscape, options)
         solutions, *statistics = zip(*self.states, strict=True)
-        self.origin, self.statistics = solutions[0], [torch.stack(of_all).mean(0) for of_all in statistics]
+        self.origin = solutions[0]
+        self.statistics = [torch.stack(of_all).mean(0) for of_all in statistics]
         try:  # here, so that all learners raise the error if there is no plane
             self.x, self.y, self.places = planes.plane(solutions, spare=self.direction(self.origin, 0))
         except ValueError as error:

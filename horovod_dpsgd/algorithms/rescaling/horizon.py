@@ -30,7 +30,8 @@ from horovod_dpsgd.pytorch.tensors import version
 HORIZON_PER_LEARNER = 2
 MAX_BETA = 0.9999  # float32 cannot follow a much slower decay
 CORRECTION_GRID = 0.03  # bias corrections are rounded by this much, so that tensors share a parameter group
-SURGE_FRACTION, SURGE_GROWTH = 0.25, 4  # a surge: this fraction of the tensors' squared gradients grow by this factor
+SURGE_FRACTION = 0.25  # in a surge, this fraction of the tensors' squared gradients grow ...
+SURGE_GROWTH = 4  # ... by this factor
 SURGE_DECAY = 0.9  # of the average to which they are compared
 
 
@@ -109,7 +110,8 @@ class MomentHorizons:
         squares: each tensor's sampled squared norm in this update, in parts: [parts, tensors]. It is read at the next
             call, when a GPU has long computed it.
         """
-        last, self._last_squares = self._last_squares, Readback(squares)
+        last = self._last_squares
+        self._last_squares = Readback(squares)
         if last is None or len(previous := last.result().sum(0).nan_to_num(0, 0)) != squares.shape[1]:
             self._usual_squares = None
             return False
@@ -146,9 +148,12 @@ class MomentHorizons:
         """Scale each moment to the level of the script's beta_2, and begin new windows. Returns the scales."""
         before = self._starts
         starts = dict(zip(before.positions, before.totals.result().tolist(), strict=True)) if before else {}
-        windows, self._windows, scales = self._windows, {}, {}
+        windows = self._windows
+        self._windows = {}
+        scales = {}
         longest = HORIZON_PER_LEARNER * n if n > 1 else 1.0
-        sums, steps = measurement.totals.result().tolist(), measurement.steps.result().tolist()
+        sums = measurement.totals.result().tolist()
+        steps = measurement.steps.result().tolist()
         for i, total, step in zip(measurement.moments, sums, steps, strict=True):
             scales[i], excess = _level(windows[i], starts[i], total, longest) if i in windows else (1.0, longest)
             self._windows[i] = Window(step, excess, _rounded_horizon(longest / excess, longest))
@@ -177,7 +182,8 @@ class MomentHorizons:
             positions, totals = starts
             self._starts = StartingSums(positions, Readback(totals))
         if (squares := state["last_squares"]) is not None:
-            self._last_squares, self._usual_squares = Readback(squares), state["usual_squares"]
+            self._last_squares = Readback(squares)
+            self._usual_squares = state["usual_squares"]
 
 
 def _level(window: Window, start: float, total: float, longest: float) -> tuple[float, float]:

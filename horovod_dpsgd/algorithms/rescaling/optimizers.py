@@ -25,8 +25,10 @@ PROBE_DECAY = 0.02
 TINY_DECAY = 1e-12  # has no effect, but LARS and LAMB divide by a norm only in groups with weight decay
 GRADIENT_SCALE = 1e5  # gradients this much larger outweigh any initial value of a second moment
 TOLERANCE = 0.1
-PROGRESS_STEPS, WARMUP_STEPS = 40, 8  # steps in which progress is measured, and initial steps that are ignored
-LEARNERS, NOISE_LEVELS = 4, (0.5, 2.0, 8.0)  # learners, and the noise of one relative to the signal
+PROGRESS_STEPS = 40  # steps in which progress is measured
+WARMUP_STEPS = 8  # initial steps that are ignored
+LEARNERS = 4
+NOISE_LEVELS = (0.5, 2.0, 8.0)  # the noise of one learner, relative to the signal
 PROGRESS_TOLERANCE = 0.13
 MIN_ELEMENTS = 256  # elements of a tensor whose progress is precise enough to reject all forms
 MAX_PULL = 0.005  # the fraction of a change to the weights that most steps may take back
@@ -145,7 +147,8 @@ class OptimizerTraits:
             cause = error.__cause__ or error
             reason = f"a trial step on a small copy of it failed ({type(cause).__name__}: {cause})"
             rules = [Rule.UNKNOWN for _ in _probe(self._optimizer, 0)]  # what fails this too is refused
-            forms, shares_state = [None] * len(groups), []
+            forms = [None] * len(groups)
+            shares_state = []
         sizes = [len(group["params"]) for group in self._optimizer.param_groups]
         bounds = accumulate(sizes, initial=len(self.parameters))
         self.unsplittable += starmap(slice, compress(pairwise(bounds), shares_state))
@@ -201,13 +204,15 @@ def momentum_of(form: Form | None, group: Group) -> Momentum:
 
 def _probe(optimizer: Optimizer, min_decay: float) -> list[Rule]:
     """Compare the steps of each group under larger gradients, with weight decay, and with a factor of 2."""
-    run, large = partial(trial, optimizer, PROBE_STEPS, min_decay=min_decay), GRADIENT_SCALE * NOISE
+    run = partial(trial, optimizer, PROBE_STEPS, min_decay=min_decay)
+    large = GRADIENT_SCALE * NOISE
     try:
         trials = [run(), run(large), run(factors=(1, 2)), run(decay=PROBE_DECAY), run(large, decay=PROBE_DECAY)]
         trials += [run(decay=1), run(decay=1, factors=(1, 2))]
     except Exception as error:  # third-party code may raise anything
         _refuse(optimizer, f"a trial step on a small copy of it failed ({type(error).__name__}: {error})", error)
-    rules, columns = [], [trials[2].factors, *(each.moves[-1] for each in trials)]
+    rules = []
+    columns = [trials[2].factors, *(each.moves[-1] for each in trials)]
     for group, *rows in zip(optimizer.param_groups, *(t.split(trials[0].counts) for t in columns), strict=True):
         factors, step, steeper, doubled, decayed, steeper_decayed, shrunk, doubled_shrunk = rows
         if len(step) and not step.any():
@@ -251,11 +256,15 @@ def _fitted(optimizer: Optimizer, groups: list[Group], rules: list[Rule]) -> lis
 
 def _factors(momentum: Momentum) -> Tensor:
     """Return the factors that a trial's steps would get, [len(NOISE_LEVELS), PROGRESS_STEPS]."""
-    (update_beta, stored_beta), mean, variance, ratios = momentum, 0.0, 0.0, []
+    (update_beta, stored_beta) = momentum
+    mean = 0.0
+    variance = 0.0
+    ratios = []
     for _ in range(PROGRESS_STEPS):
         signal = update_beta * mean + 1 - update_beta
         ratios.append((update_beta**2 * variance + (1 - update_beta) ** 2) / max(signal**2, 1e-30))
-        mean, variance = stored_beta * mean + 1 - stored_beta, stored_beta**2 * variance + (1 - stored_beta) ** 2
+        mean = stored_beta * mean + 1 - stored_beta
+        variance = stored_beta**2 * variance + (1 - stored_beta) ** 2
     noise = torch.tensor([[ratio * noise**2 for ratio in ratios] for noise in NOISE_LEVELS], device="cpu")
     return ((1 + noise) / (1 + noise / LEARNERS)).sqrt()
 

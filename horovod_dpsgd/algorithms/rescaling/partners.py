@@ -19,7 +19,8 @@ from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.topology import Topology
 
-EARLY_STEPS, LATE_SKETCH_PERIOD = 100, 50  # in the early steps, sketches are compared every WINDOW steps
+EARLY_STEPS = 100  # in these, sketches are compared every WINDOW steps
+LATE_SKETCH_PERIOD = 50
 MPI_EAGER_BYTES = 3000  # MPI delivers messages up to this size without further calls by the sender
 PIECE_FIELDS = {"number": int, "sketch_bytes": int, "subset": int, "piece": bytes, "is_last": bool}
 MAX_WAITING_SKETCHES = 16  # they wait for the other learner's sketch of the same batches
@@ -60,7 +61,10 @@ class Sketches:
     """
 
     def __init__(self, rescaler: Rescaler, learners: Learners, topology: Topology, has_profiles: bool) -> None:
-        self._rescaler, self._learners, self._topology, self._has_profiles = rescaler, learners, topology, has_profiles
+        self._rescaler = rescaler
+        self._learners = learners
+        self._topology = topology
+        self._has_profiles = has_profiles
         self._mailbox = learners.mailbox("sketch", PIECE_FIELDS)
         self._sent: int | None = None  # the number of the last message, until its step has ended
         self._pieces = defaultdict[int, list[bytes]](list)  # of incomplete messages, by sender
@@ -70,7 +74,9 @@ class Sketches:
 
     def begin(self, step: int) -> None:
         """Send the message for `step`, if one is due and has not been sent."""
-        topology, rank, has_sketch = self._topology, self._learners.rank, is_due(self._topology, step)
+        topology = self._topology
+        rank = self._learners.rank
+        has_sketch = is_due(self._topology, step)
         if self._sent != step and (has_sketch or (self._has_profiles and are_profiles_due(topology, step))):
             receivers = [k for k in topology.partners(step, rank) if topology.partner(step, k) == rank]
             self._send(step, has_sketch, receivers)
@@ -88,11 +94,14 @@ class Sketches:
         self.begin(step + 1)
 
     def _send(self, number: int, has_sketch: bool, receivers: list[int]) -> None:
-        self._sent, sketch, (subset, codes) = number, b"", self._rescaler.profiles.outgoing
+        self._sent = number
+        sketch = b""
+        (subset, codes) = self._rescaler.profiles.outgoing
         if has_sketch:
             self._own = dict([*self._own.items(), (number, self._rescaler.sketch)][-MAX_WAITING_SKETCHES:])
             sketch = rounded(self._rescaler.sketch).numpy().tobytes()
-        header, payload = {"number": number, "sketch_bytes": len(sketch), "subset": subset}, sketch + codes
+        header = {"number": number, "sketch_bytes": len(sketch), "subset": subset}
+        payload = sketch + codes
         size = MPI_EAGER_BYTES if self._learners.group.uses_mpi else max(1, len(payload))
         for receiver in receivers:
             for start in range(0, max(1, len(payload)), size):
@@ -108,7 +117,8 @@ class Sketches:
         self._pieces[sender].append(piece)
         if is_last:
             payload = b"".join(self._pieces.pop(sender))
-            sketch, codes = payload[:sketch_bytes], payload[sketch_bytes:]
+            sketch = payload[:sketch_bytes]
+            codes = payload[sketch_bytes:]
             self._arrived.append(Message(number, sketch, profiles.Message(subset, codes)))
         return True
 
@@ -124,7 +134,8 @@ class Sketches:
             if message.sketch:
                 self._others[message.number] = message.sketch
         for number in sorted(self._own.keys() & self._others.keys()):
-            own, other = self._own.pop(number), self._others.pop(number)
+            own = self._own.pop(number)
+            other = self._others.pop(number)
             if len(other) == own.numel():
                 self._rescaler.compare(own, torch.frombuffer(bytearray(other), dtype=torch.int8).view(own.shape))
         still_to_come = sorted(number for number in self._others if number > max(self._own, default=-1))
@@ -152,7 +163,8 @@ class AsynchronousSketches(Sketches):
         number = updates - (updates - REFRESH_OFFSET) % WINDOW  # when the rescaler made its last sketch and profiles
         if number < REFRESH_OFFSET or number == self._sent or self._topology.exchange(step) is None:
             return
-        partner, has_sketch = self._topology.partner(step, self._learners.rank), _since_sketch(number) == 0
+        partner = self._topology.partner(step, self._learners.rank)
+        has_sketch = _since_sketch(number) == 0
         has_news = has_sketch or bool(self._rescaler.profiles.outgoing.codes)
         self._send(number, has_sketch, [partner] if has_news and partner is not None else [])
         self._mailbox.refresh()

@@ -24,7 +24,10 @@ from horovod_dpsgd.pytorch.dtensor import count_ranks, is_sharded, local, part_o
 FIRST_STEP = 200
 MAX_BYTES = 2**19  # of a message, on average. Large models send the profiles of some of their tensors in turn
 MAX_GROWTH = 2  # a row is multiplied by at most this, and the rest is added: the row of an unseen token is zero
-CODES_PER_OCTAVE, CODE_OF_MEAN, UNKNOWN_CODE = 5, 150, 255  # the code 0 stands for zero
+# The code 0 stands for zero
+CODES_PER_OCTAVE = 5
+CODE_OF_MEAN = 150
+UNKNOWN_CODE = 255
 
 
 class Message(NamedTuple):
@@ -87,7 +90,8 @@ class Profiles:
         """
         positions, moments, axes = zip(*_axes(measurement.moments), strict=True)
         sizes = [moment.parameter.shape[axis] for moment, axis in zip(moments, axes, strict=True)]
-        means, repeats = measurement.values.result(), torch.tensor(sizes, device="cpu")
+        means = measurement.values.result()
+        repeats = torch.tensor(sizes, device="cpu")
         levels = torch.stack([part.mean() for part in means.split(sizes)]).nan_to_num(math.nan, math.nan)
         own = target = means / levels.repeat_interleave(repeats)  # NaN where a moment is missing, zero or infinite
         codes = self._received.pop(measurement.subset, b"")
@@ -125,7 +129,8 @@ def _means(moment: Moment, axis: int) -> Tensor:
     p = moment.parameter
     if not moment.state:
         return torch.zeros(p.shape[axis], dtype=torch.float32, device=p.device)
-    values, others = moment.for_sums(), [other for other in range(p.dim()) if other != axis]
+    values = moment.for_sums()
+    others = [other for other in range(p.dim()) if other != axis]
     if not is_sharded(p):
         return values.mean(others, dtype=torch.float32) if others else values.float()
     means = torch.zeros(p.shape[axis], dtype=torch.float32, device=p.device)

@@ -77,16 +77,23 @@ class Rescaler:
         exchanged_bytes: float = 4,
         slow_momentum: bool = False,
     ) -> None:
-        self._optimizer, self._model, self._learners, self._is_enabled = optimizer, model, learners, is_enabled
-        self.updates, self._are_factors_stale = 0, False
-        self._step, self._is_asynchronous = step or (lambda: self.updates), is_asynchronous
+        self._optimizer = optimizer
+        self._model = model
+        self._learners = learners
+        self._is_enabled = is_enabled
+        self.updates = 0
+        self._are_factors_stale = False
+        self._step = step or (lambda: self.updates)
+        self._is_asynchronous = is_asynchronous
         self._slow_momentum = SlowMomentum(optimizer) if slow_momentum else None
         self._traits = OptimizerTraits(optimizer, is_enabled, may_warn)
-        self._signal, self._rows = SignalEstimator(), RareRows()
+        self._signal = SignalEstimator()
+        self._rows = RareRows()
         self.factors: list[float] = []
         self._rate_ratios: list[float] = []  # the part of each factor that makes up for steps without a gradient
         self._amsgrad_peaks = MeanSquares(*NO_PEAKS)
-        self._adjusts_moments, self._horizons = adjusts_moments, dict[int, LongerHorizon]()
+        self._adjusts_moments = adjusts_moments
+        self._horizons = dict[int, LongerHorizon]()
         self._second_moment = SecondMoment(optimizer, model, PROFILE_OVERHEAD * WINDOW * exchanged_bytes)
         self.profiles = self._second_moment.profiles
         self._initial_state = self._copy_of_state()
@@ -165,7 +172,8 @@ class Rescaler:
         def evaluate() -> Any:
             nonlocal has_gradients
             end()
-            loss, has_gradients = closure and closure(), True
+            loss = closure and closure()
+            has_gradients = True
             begin()
             return loss
 
@@ -178,7 +186,8 @@ class Rescaler:
     @torch.no_grad()
     def observe(self) -> None:
         """Take this step's gradients into the estimate. Update `factors` and the moments if that is due."""
-        held, job_step = self._held(), self._step()
+        held = self._held()
+        job_step = self._step()
         step = self.updates if self._is_asynchronous else job_step
         parameters = [p for p, _, _ in held]
         momenta = [momentum_of(traits.form, group) for _, group, traits in held]
@@ -221,7 +230,8 @@ class Rescaler:
         self._are_factors_stale = True
 
     def _update_factors(self) -> None:
-        held, n = self._held(), self._learners()
+        held = self._held()
+        n = self._learners()
         signal, shared_noise, mean_square = self._signal.estimate([p for p, _, _ in held])
         tables = [i for i in self._rows.hits if i < len(held)]
         self._rows.fractions = {i: Fractions(float(signal[i]), float(shared_noise[i])) for i in tables}
@@ -247,7 +257,8 @@ class Rescaler:
         groups = [group for _, group, _ in self._held()]
         if not any(group.get("amsgrad") for group in groups):
             return squares
-        now, peaks = torch.stack(squares), torch.stack(self._amsgrad_peaks)
+        now = torch.stack(squares)
+        peaks = torch.stack(self._amsgrad_peaks)
         # The maximum is taken before the bias correction
         bias = now.new_tensor([1 - float(g["betas"][1]) ** self.updates if g.get("amsgrad") else 0 for g in groups])
         peaks = torch.nn.functional.pad(peaks, (0, len(groups) - peaks.shape[1])).fmax(bias * now)
@@ -291,8 +302,10 @@ class Rescaler:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`, among other keys. Without one the estimate starts anew."""
         own = copy_state(state["rescaling"] if self._is_enabled and "rescaling" in state else self._initial_state)
-        self.updates, self._are_factors_stale = own["updates"], own["has_news"]
-        self.factors, self._rate_ratios = own["factors"], own["frequencies"]
+        self.updates = own["updates"]
+        self._are_factors_stale = own["has_news"]
+        self.factors = own["factors"]
+        self._rate_ratios = own["frequencies"]
         self._signal, self._rows = SignalEstimator(), RareRows()
         self._signal.load_state_dict(own["signal"])
         self._rows.load_state_dict(own["rows"])

@@ -55,7 +55,8 @@ class RareRows:
             self.hits[i][rows] += 1
             signal, shared_noise = self.fractions.get(i, Fractions())
             independent = n / (1 + shared_noise * (n - 1))  # learners that have the same rows count as one
-            chance, lately = (hits / max(1, self.updates)).clamp(1e-9, 1), self._recent_rate(i, p, rows)
+            chance = (hits / max(1, self.updates)).clamp(1e-9, 1)
+            lately = self._recent_rate(i, p, rows)
             chance = torch.where(lately > POPULARITY_JUMP * chance, lately, chance)
             rate_ratio = update_rate_ratio(chance, independent)
             row_signal = (signal / chance).clamp(max=1)  # in the steps that have the row
@@ -80,7 +81,9 @@ class RareRows:
         return {"hits": self.hits, "updates": self.updates, "shares": fractions, "recent": self.recent}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self.hits, self.updates, self.recent = state["hits"], state["updates"], state["recent"]
+        self.hits = state["hits"]
+        self.updates = state["updates"]
+        self.recent = state["recent"]
         self.fractions = {i: Fractions(*each) for i, each in state["shares"].items()}
 
     @torch.no_grad()

@@ -22,8 +22,10 @@ class SecondMoment:
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, bytes_per_weight: float) -> None:
-        self._optimizer, self._model = optimizer, model
-        self._horizons, self.profiles = MomentHorizons(), Profiles(bytes_per_weight)
+        self._optimizer = optimizer
+        self._model = model
+        self._horizons = MomentHorizons()
+        self.profiles = Profiles(bytes_per_weight)
         self._with_horizon: dict[int, Moment] = {}  # the moments that can have a longer horizon, by position
         self._not_averaged: set[int] | None = None
         self._sums: Sums | None = None

@@ -30,7 +30,8 @@ from horovod_dpsgd.algorithms.rescaling.statistics import GradientStats, Partner
 from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
 
 SAMPLES = 1024  # elements of each tensor
-WINDOW, PROJECTIONS = 10, 16  # a sketch has this many steps, and this many random projections of each step's sample
+WINDOW = 10  # steps in a sketch
+PROJECTIONS = 16  # random projections of each step's sample
 MIN_STANDARD_ERRORS = 2.5  # by which a partner's estimate must be larger
 SAMPLED_ROWS = 32  # of a tensor in which the ordinary sample finds no gradient
 MAX_PRIOR_WEIGHT = 4  # observations: the most that the guess of independent learners weighs in `chance`
@@ -143,7 +144,8 @@ class SignalEstimator:
         """
         rates = torch.tensor([(b, *m) for b, m in zip(betas, momenta, strict=True)], dtype=torch.float64, device="cpu")
         beta, update_beta, stored_beta = rates.T
-        steps, self._pending = self._pending, []
+        steps = self._pending
+        self._pending = []
         parts = torch.stack([step.products.to(self._last.device).mT for step in steps]).mT.contiguous()
         parts = sum_over_shards(parts, parameters).to("cpu", torch.float64)  # [steps, 4, PROJECTIONS, tensors]
         has_gradient = torch.tensor([step.has_gradient for step in steps], device="cpu")
@@ -176,7 +178,8 @@ class SignalEstimator:
         return ((used - used_alone + prior * used / observed) / (used + prior)).nan_to_num(1.0)
 
     def estimate(self, parameters: Sequence[Tensor]) -> Estimate:
-        stats, partners = self._stats, self._partner_stats
+        stats = self._stats
+        partners = self._partner_stats
         signal_fraction = (stats.signal_power / stats.gradient_power).nan_to_num(1.0).clamp(0, 1)
         # A signal that has grown lately is no shared noise
         excess = partners.product - partners.expected_product.maximum(signal_fraction * partners.gradient_power)
@@ -191,7 +194,8 @@ class SignalEstimator:
     def _resize(self, count: int) -> None:
         """Follow an optimizer that has gained or lost parameters at the end, as by `add_param_group`."""
         self._set_tensors(self.state_dict(), count)
-        self._pending, self._trained_rows = [], {}
+        self._pending = []
+        self._trained_rows = {}
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -218,7 +222,8 @@ class SignalEstimator:
 def _sketch(projections: Tensor, has_gradient: Tensor, slots: list[int]) -> Tensor:
     """Return the sketch of some steps. projections: [steps, PROJECTIONS, tensors]. has_gradient: [steps, tensors]."""
     last_step = {slot: step for step, slot in enumerate(slots)}  # an overdue `collect` has several steps for a slot
-    slots, steps = list(last_step), list(last_step.values())
+    slots = list(last_step)
+    steps = list(last_step.values())
     window = projections.new_zeros(WINDOW, *projections.shape[1:])
     window[slots] = projections[steps]
     scale = window.abs().amax((0, 1))  # so that rounding the sketch loses neither the usage nor the projections
@@ -229,7 +234,8 @@ def _sketch(projections: Tensor, has_gradient: Tensor, slots: list[int]) -> Tens
 
 def _padded(t: Tensor, *shape: int) -> Tensor:
     """Return a copy that is cut, or padded with zeros, to a shape."""
-    result, common = t.new_zeros(shape), tuple(slice(min(sizes)) for sizes in zip(t.shape, shape, strict=True))
+    result = t.new_zeros(shape)
+    common = tuple(slice(min(sizes)) for sizes in zip(t.shape, shape, strict=True))
     result[common] = t[common]
     return result
 
@@ -272,7 +278,8 @@ def _elements(t: Tensor) -> Tensor:
         t = t.to_local()
     count, stride = _spacing(t.shape)
     if t.layout != torch.strided:
-        positions, width = torch.arange(count, device=t.device) * stride, t.numel() // len(t)
+        positions = torch.arange(count, device=t.device) * stride
+        width = t.numel() // len(t)
         rows = t.to_sparse().index_select(0, positions // width).to_dense().view(count, width)
         return rows.gather(1, (positions % width)[:, None]).squeeze(1)
     if t.is_complex():

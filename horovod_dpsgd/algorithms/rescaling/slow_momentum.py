@@ -32,7 +32,8 @@ HORIZON = 32  # v averages over G times this many steps
 START_STEP = 100  # v stays 0 until then: the first updates all point one way, and would be continued for too long
 MAX_GAIN = 8  # so that v never lags by more than 256 steps
 MAX_BETA_1 = 0.96  # if Adam's own momentum lasts longer than HORIZON, the two together oscillate
-INTERVAL, MIN_BETA_1 = 4, 0.85  # u is computed once in this many updates, or in each if beta_1 is smaller
+INTERVAL = 4  # u is computed once in this many updates
+MIN_BETA_1 = 0.85  # with a smaller beta_1, u is computed in every update
 CPU_PIECE = 2**17  # elements, which a CPU keeps in its cache
 
 
@@ -83,7 +84,8 @@ class SlowMomentum:
         """Call it after the optimizer's step. factors: the rescaling of each parameter, in the order of the groups."""
         if job_step < START_STEP:
             return
-        states, remaining = self._optimizer.state, enumerate(factors)
+        states = self._optimizer.state
+        remaining = enumerate(factors)
         trained = (p for p in parameters_of(self._optimizer) if p.requires_grad)
         # A little less than the exchange's, since the allocator rounds up each of a bucket's tensors
         gpu_scratch = scratch_elements(sum(local(p).nbytes for p in trained), torch.float32) * 7 // 8
@@ -98,7 +100,8 @@ class SlowMomentum:
                 self._step_group(group, updated, gain, gpu_scratch)
 
     def _step_group(self, group: Group, updated: list[_Updated], gain: float, gpu_scratch: int) -> None:
-        beta_1, lr = group["betas"][0], group["lr"]
+        beta_1 = group["betas"][0]
+        lr = group["lr"]
         interval = INTERVAL if isinstance(beta_1, float) and beta_1 >= MIN_BETA_1 else 1
         for each in updated:
             self.updates[each.position] = self.updates.get(each.position, 0) + 1
@@ -173,7 +176,8 @@ def _buckets(rows: Sequence[tuple[Tensor, ...]], gpu_limit: int) -> Iterator[lis
 
     A bucket has a list with the row of each of its pieces, and then a list of pieces for each column.
     """
-    limit, pieces = CPU_PIECE if rows[0][0].is_cpu else gpu_limit, []
+    limit = CPU_PIECE if rows[0][0].is_cpu else gpu_limit
+    pieces = []
     for index, row in enumerate(rows):
         count = local(row[0]).numel() // limit + 1
         chunks = (local(t).chunk(count) if count > 1 else [local(t)] for t in row)

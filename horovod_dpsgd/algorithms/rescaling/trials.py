@@ -11,7 +11,8 @@ from torch.optim import Optimizer
 from horovod_dpsgd.algorithms.rescaling.groups import PER_TENSOR_KEYS, SplitGroups
 from horovod_dpsgd.pytorch.optimizers import isolated, miniature, parameters_of, tensors_in
 
-LR, NOISE = 1e-4, 1e-3
+LR = 1e-4
+NOISE = 1e-3
 ELEMENTS = 1024  # of a tensor: enough for a mean over them to be precise
 NARROW = 4  # smaller dimensions are kept, because some optimizers treat such tensors as vectors
 
@@ -48,7 +49,8 @@ def trial(
     """
     small = miniature(optimizer, keeps_state)
     stand_ins, width = (_prune(small), None) if change is None else ([], ELEMENTS)
-    groups, weights = small.param_groups, parameters_of(small)
+    groups = small.param_groups
+    weights = parameters_of(small)
     each = [factors[1 - position % 2] for group in groups for position in range(len(group["params"]))]
     for group in groups:
         group["lr"] = torch.full_like(group["lr"], LR) if isinstance(group.get("lr"), Tensor) else LR
@@ -66,7 +68,8 @@ def trial(
             small.train()
         for p in weights:
             p.data = _noise(p, 0.05)
-        path, signals = [_rows(weights, width)], [_noise(p, signal) if signal else p.data * 0 for p in weights]
+        path = [_rows(weights, width)]
+        signals = [_noise(p, signal) if signal else p.data * 0 for p in weights]
         for step in range(steps):
             closure()
             split = SplitGroups(small, each, [1] * len(each))
@@ -78,7 +81,8 @@ def trial(
             for p in weights if step == steps // 2 and change is not None else ():
                 p.data.add_(_noise(p, change or 0))
             path.append(_rows(weights, width))
-    moves, counts = torch.stack(path[1:]) - path[0], [len(group["params"]) for group in groups]
+    moves = torch.stack(path[1:]) - path[0]
+    counts = [len(group["params"]) for group in groups]
     owners = {id(owner) for _, owner, _ in tensors_in(small)}
     shares_state = [len({id(p) in owners for p in group["params"]}) > 1 for group in groups]
     return Trial(moves, _rows(signals, width), moves.new_tensor(each)[:, None], counts, stand_ins, shares_state)
@@ -86,7 +90,8 @@ def trial(
 
 def _prune(small: Optimizer) -> list[int]:
     """Keep two tensors of each kind in a group, with about ELEMENTS elements each. Return the `stand_ins`."""
-    stand_ins, count = [], 0
+    stand_ins = []
+    count = 0
     for group in small.param_groups:
         kinds: dict[str, list[int]] = {}
         kept: list[int] = []

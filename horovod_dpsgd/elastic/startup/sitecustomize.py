@@ -17,7 +17,8 @@ RENDEZVOUS = "torch.distributed.rendezvous"
 
 
 def redirect_stores(rendezvous: Any) -> None:
-    create, numbers = rendezvous._create_c10d_store, itertools.count()
+    create = rendezvous._create_c10d_store
+    numbers = itertools.count()
 
     def create_store(host: str, port: int, rank: int, size: int, timeout: Any, *args: Any, **kwargs: Any) -> Any:
         from torch import distributed

@@ -34,7 +34,9 @@ from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch.tensors import difference
 
 AVERAGES = 0  # the counter: how many averages have changed x_j; written under its lock
-HEADER, PAYLOAD = 1, 2  # message tags
+# Message tags
+HEADER = 1
+PAYLOAD = 2
 
 
 class PairAveraging(PairProtocol[int]):
@@ -49,7 +51,8 @@ class PairAveraging(PairProtocol[int]):
 
     def __init__(self, learners: Learners, parameters: FlatParameters, ahead: bool, coding: PairCoding) -> None:
         super().__init__(parameters, coding)
-        self.learners, self._rounding = learners, Rounding(parameters)
+        self.learners = learners
+        self._rounding = Rounding(parameters)
         self.window = Window(learners, lambda _: [parameters.numel], parameters.dtype)
         self.shared = self.window.areas[0].zero_()  # copies skip the padding
         self._last: Tensor | None = None if ahead else parameters.zeros()  # w_j at the end of the last step
@@ -182,7 +185,8 @@ class PairAveraging(PairProtocol[int]):
         return f"{self._here()}: no answer from learner {' or '.join(map(str, {*self._requests, *self._probes}))}"
 
     def _encode(self, header: Header) -> Sent:
-        codec, weights = self.coding.codec(header["coding"]), self.parameters.views(self.shared)
+        codec = self.coding.codec(header["coding"])
+        weights = self.parameters.views(self.shared)
         own = codec.encode(header["number"], weights, torch.zeros(codec.numel, dtype=codec.dtype, device="cpu"))
 
         def correct(payload: Tensor, share: float) -> None:

@@ -21,10 +21,13 @@ class SharedCounter:
         self._window = MPI.Win.Allocate(8 if learners.rank == 0 else 0, 8, comm=learners.world)
         self._window.Lock_all()
         if learners.rank == 0:
-            value, before = np.array([first], np.int64), np.empty(1, np.int64)  # must live until the flush
+            # must live until the flush
+            value = np.array([first], np.int64)
+            before = np.empty(1, np.int64)
             self._window.Fetch_and_op(value, before, 0, op=MPI.REPLACE)
             self._window.Flush(0)
-        self._add, self._max = MPI.SUM, MPI.MAX
+        self._add = MPI.SUM
+        self._max = MPI.MAX
         learners.barrier("the making of a counter")
 
     def take(self) -> int:
@@ -35,7 +38,8 @@ class SharedCounter:
         return self._update(value, self._max)
 
     def _update(self, value: int, operation: Any) -> int:
-        operand, taken = np.array([value], np.int64), np.empty(1, np.int64)
+        operand = np.array([value], np.int64)
+        taken = np.empty(1, np.int64)
         request = self._window.Rget_accumulate(operand, taken, 0, op=operation)
         line = f"learner {self._learners.rank} waits for learner 0, which has a shared counter"
         self._learners.wait_for(request.Test, lambda: line)

@@ -47,7 +47,10 @@ from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
 
 PAIR = "pair"  # the tag of the messages
-INVITATION, ACCEPTANCE, RECEIPT, REMINDER = "invitation", "acceptance", "receipt", "reminder"
+INVITATION = "invitation"
+ACCEPTANCE = "acceptance"
+RECEIPT = "receipt"
+REMINDER = "reminder"
 FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
     REQUEST: {"number": int, "about": list, "coding": dict},
     INVITATION: {"number": int, "about": list, "coding": dict},
@@ -80,14 +83,19 @@ class ElasticPairs:
     def __init__(
         self, learners: ElasticLearners, parameters: FlatParameters, coding: PairCoding, topology: Topology
     ) -> None:
-        self.learners, self.parameters, self.coding, self._topology = learners, parameters, coding, topology
-        self._leader, self._weights = learners.leader, PendingWeights(parameters)
+        self.learners = learners
+        self.parameters = parameters
+        self.coding = coding
+        self._topology = topology
+        self._leader = learners.leader
+        self._weights = PendingWeights(parameters)
         self._messages = _messages_of(self._leader.ranks)
         self._messages.encode_own = self._encode_own
         self._links: PairLinks | None = None
         if self._leader.ranks.is_leader:
             self._links = PairLinks(learners.membership, parameters, coding, topology, self._messages.encode)
-        self.step, self._upcoming = 0, list[Header]()
+        self.step = 0
+        self._upcoming = list[Header]()
 
     @property
     def skipped(self) -> int:
@@ -151,7 +159,8 @@ class ElasticPairs:
 
     def _publish(self, membership: Membership, surveys: list[Survey]) -> tuple[bool, int, list[Header]]:
         """Return whether the weights may be sent, the next step, and the codings that it prepares."""
-        is_good, links = membership.health.check(Survey.of_all(surveys)), cast(PairLinks, self._links)
+        is_good = membership.health.check(Survey.of_all(surveys))
+        links = cast(PairLinks, self._links)
         self.coding.note_step()
         if (number := self._topology.exchange(self.step)) is not None:
             self.coding.round = number
@@ -205,8 +214,12 @@ class PairLinks(PairProtocol[Process]):
         encode: Callable[[Header], Sent | None],
     ) -> None:
         super().__init__(parameters, coding)
-        self._network, self._count, self._topology = membership.network, membership.count, topology
-        self._health, self._encode_all, self._lock = membership.health, encode, threading.RLock()
+        self._network = membership.network
+        self._count = membership.count
+        self._topology = topology
+        self._health = membership.health
+        self._encode_all = encode
+        self._lock = threading.RLock()
         self._peers: dict[Process, Peer] = {}
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
@@ -267,7 +280,8 @@ class PairLinks(PairProtocol[Process]):
         self._wait_for_answers()
         meet(self._network)
         with self._lock:  # an answer is sent before its own correction is made
-            self._is_settling, self._is_paused = False, True
+            self._is_settling = False
+            self._is_paused = True
             if not self._absent_since:
                 self.begin_absence()
 

@@ -41,9 +41,12 @@ class LearnerMessages:
     encode_own: Callable[[Header], Sent | None]
 
     def __init__(self, ranks: Ranks) -> None:
-        self._pipes, self._followers = ranks.background, ranks.size - 1
-        self._keys, self._forgotten = itertools.count(), list[int]()
-        self.encode_own, self.busy = lambda _: None, threading.Lock()
+        self._pipes = ranks.background
+        self._followers = ranks.size - 1
+        self._keys = itertools.count()
+        self._forgotten = list[int]()
+        self.encode_own = lambda _: None
+        self.busy = threading.Lock()
         self.failure: Exception | None = None
         if not ranks.is_leader:
             threading.Thread(target=self._serve, args=[self._pipes], name="horovod_dpsgd-coding", daemon=True).start()
@@ -52,13 +55,15 @@ class LearnerMessages:
         """On the leader: return the learner's message, or None unless all its ranks give one."""
         if not self._followers:
             return self.encode_own(header)
-        key, forgotten = next(self._keys), [self._forgotten.pop() for _ in range(len(self._forgotten))]
+        key = next(self._keys)
+        forgotten = [self._forgotten.pop() for _ in range(len(self._forgotten))]
         commands = [Encode(key, header, forgotten)] * self._followers
         own, others = self._together(commands, lambda: self.encode_own(header))
         if own is None or any(payload is None for payload in others):
             self._forgotten.append(key)
             return None
-        sizes, correct_own = [len(own.payload), *map(len, others)], own.correct
+        sizes = [len(own.payload), *map(len, others)]
+        correct_own = own.correct
 
         def correct(payload: Tensor, share: float) -> None:
             first, *parts = payload.split(sizes)

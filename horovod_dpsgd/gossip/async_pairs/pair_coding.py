@@ -34,7 +34,9 @@ SIZES_PER_OCTAVE = 4  # of the shares that "auto" chooses: on a GPU each size ne
 SHIFT_EVERY = 4  # passes over the weights, after which the rounds leave out one share
 MAX_TIER = 16
 MAX_REPEATS = 2  # of an exchange whose grids were too fine
-EXACT, ROUNDED, SHARE = "exact", "rounded", "share"
+EXACT = "exact"
+ROUNDED = "rounded"
+SHARE = "share"
 SHARE_FIELDS = {"tier": int, "position": float, "fraction": float}
 
 
@@ -126,7 +128,9 @@ class PairCoding:
     ) -> None:
         self._codecs: defaultdict[int, Codec] = defaultdict(make_codec)
         self._copies = {EXACT: CopyCodec(parameters), ROUNDED: CopyCodec(parameters, is_rounded=True)}
-        self.is_auto, self._topology, self._ranks = is_auto, topology, ranks
+        self.is_auto = is_auto
+        self._topology = topology
+        self._ranks = ranks
         self.nbytes = self._codecs[UNMEASURED].nbytes
         self._largest = ranks * (parameters.nbytes if is_auto else self.nbytes)
         # "auto" goes on to larger probes if the link is fast. On a slow one a large first probe would take many steps
@@ -134,12 +138,15 @@ class PairCoding:
         # Learners begin in different places, or simultaneous exchanges between two sites would correct the same weights
         self._positions: defaultdict[int, float] = defaultdict(lambda: rank / topology.size)
         self._requests: defaultdict[int, int] = defaultdict(int)
-        self._stepped_at, self._intervals = time.monotonic(), deque[float](maxlen=15)
-        self.seconds, self.urgent_passes = 1e-3, 0.0
+        self._stepped_at = time.monotonic()
+        self._intervals = deque[float](maxlen=15)
+        self.seconds = 1e-3
+        self.urgent_passes = 0.0
         self.round: int | None = None
 
     def note_step(self) -> None:
-        before, self._stepped_at = self._stepped_at, time.monotonic()
+        before = self._stepped_at
+        self._stepped_at = time.monotonic()
         self._intervals.append(self._stepped_at - before)
         self.seconds = statistics.median_low(self._intervals) * self._topology.local_steps
 
@@ -196,7 +203,8 @@ class PairCoding:
 
     def _of_round(self, number: int) -> dict[str, Any]:
         """Return the share that all pairs with a fast link average in this round, as in a synchronous job."""
-        fraction, turn = cast(ModuloCodec, self._codecs[0]).fraction, number // self._topology.graph.period
+        fraction = cast(ModuloCodec, self._codecs[0]).fraction
+        turn = number // self._topology.graph.period
         turn += int(turn * fraction / SHIFT_EVERY)  # or a pair that misses every other round could miss half the shares
         return {"kind": SHARE, "tier": 0, "position": turn * fraction % 1, "fraction": fraction}
 

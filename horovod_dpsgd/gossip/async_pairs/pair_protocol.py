@@ -21,7 +21,10 @@ from horovod_dpsgd.gossip.exchange import looks_finite
 from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.parameters import FlatParameters
 
-REQUEST, ANSWER, PROBE, ECHO = "request", "answer", "probe", "echo"
+REQUEST = "request"
+ANSWER = "answer"
+PROBE = "probe"
+ECHO = "echo"
 LATE = 3  # times the expected time of an exchange
 NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
 
@@ -59,7 +62,8 @@ class PairProtocol(ABC, Generic[Partner]):
     _numbers = itertools.count()  # of all requests of a process: an answer may arrive after an exchange is rebuilt
 
     def __init__(self, parameters: FlatParameters, coding: PairCoding) -> None:
-        self.parameters, self.coding = parameters, coding
+        self.parameters = parameters
+        self.coding = coding
         self.skipped = 0
         self._requests: dict[Partner, PendingRequest] = {}
         self._links: defaultdict[Partner, LinkRate] = defaultdict(LinkRate)
@@ -97,7 +101,8 @@ class PairProtocol(ABC, Generic[Partner]):
         A request must not queue behind a probe. The partner's weights would be newer by that time, so the correction
         would set the partner back, and throw this learner ahead, by half of the training in between.
         """
-        link, tier = self._links[partner], self._tier(partner)
+        link = self._links[partner]
+        tier = self._tier(partner)
         if self._probes[partner] or not self._is_free_for(partner):
             self.skipped += 1
             return
@@ -141,7 +146,8 @@ class PairProtocol(ABC, Generic[Partner]):
                 link.note_coding(request.header["coding"]["kind"] == SHARE, coding_seconds / len(payload))
 
     def _answer(self, partner: Partner, header: Header, payload: Tensor, arrived_at: float) -> None:
-        message, answer = self._encode(header), {"kind": ANSWER, "number": header["number"]}
+        message = self._encode(header)
+        answer = {"kind": ANSWER, "number": header["number"]}
         if message is None:
             self._send(partner, answer)
             return

@@ -47,7 +47,8 @@ class Corrections:
         """Let the codec leave its corrections here. All codecs must cut the weights into the same chunks."""
         if isinstance(codec.chunks, Chunks):
             self._chunks, codec.chunks = codec.chunks, cast(Chunks, self)
-            self.length, self.at_once = self._chunks.length, self._chunks.at_once
+            self.length = self._chunks.length
+            self.at_once = self._chunks.at_once
 
     def __len__(self) -> int:
         return len(self._chunks)
@@ -96,18 +97,22 @@ class PendingWeights:
     """
 
     def __init__(self, parameters: FlatParameters) -> None:
-        self._parameters, self._corrections, self._lock = parameters, Corrections(parameters), threading.Lock()
+        self._parameters = parameters
+        self._corrections = Corrections(parameters)
+        self._lock = threading.Lock()
         self._stream = torch.cuda.Stream(parameters.device) if parameters.device.type == "cuda" else None
         # On a GPU a block is a thirtieth of the model, which holds a message of compression=64 also for bfloat16
         size = scratch_elements(parameters.nbytes // 6, parameters.dtype) if self._stream else BLOCK_ELEMENTS
-        self._layout, self._restarts = Blocks(parameters, size), 0
+        self._layout = Blocks(parameters, size)
+        self._restarts = 0
         self.restart()
 
     def restart(self) -> None:
         """Forget the corrections so far, and those of the messages in flight."""
         with self._lock:
             self._corrections.clear()
-            self._restarts, self.is_open = self._restarts + 1, True
+            self._restarts = self._restarts + 1
+            self.is_open = True
             self._follow_model()
 
     def close(self) -> None:
@@ -203,7 +208,9 @@ class PendingWeights:
 
     def _correct_whole(self, codec: CopyCodec, own: Tensor, other: Tensor, share: float, restarts: int) -> None:
         """Give the result of `CopyCodec.correct`. A step waits for one block at most, and takes the rest next time."""
-        device, size, is_first = self._parameters.device, self._layout.size, comes_first(own, other)
+        device = self._parameters.device
+        size = self._layout.size
+        is_first = comes_first(own, other)
         for start in range(0, len(own), size):
             mine, theirs = (message[start : start + size].to(device) for message in (own, other))
             change = codec.change(mine, theirs, share, is_first, start)

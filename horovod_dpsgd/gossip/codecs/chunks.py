@@ -25,7 +25,9 @@ class Chunks:
     def __init__(
         self, parameters: FlatParameters, groups: Sequence[int], length: int, stride: int, device: torch.device
     ) -> None:
-        self._parameters, self.length, self._stride = parameters, length, stride
+        self._parameters = parameters
+        self.length = length
+        self._stride = stride
         self._slices: list[tuple[int, int, int, int]] = []  # a place here; a parameter's index, first weight and count
         self._end = 0
         for _, indices in groupby(sorted(range(len(groups)), key=groups.__getitem__), key=groups.__getitem__):
@@ -60,14 +62,20 @@ class Chunks:
 
     def _pieces(self, weights: list[Tensor], chunks: slice, rows: Tensor) -> tuple[list, list, dict[int, Tensor]]:
         """Return flat views of the weights in these chunks, their places in `rows`, and the copied weights."""
-        low, high = chunks.start * self.length, chunks.stop * self.length
-        pieces, places, flat, copies = [], [], rows.view(-1), dict[int, Tensor]()
+        low = chunks.start * self.length
+        high = chunks.stop * self.length
+        pieces = []
+        places = []
+        flat = rows.view(-1)
+        copies = dict[int, Tensor]()
         begin, end = (bisect_left(self._slices, (place,)) for place in (low + 1, high))
         for start, index, offset, size in self._slices[begin - 1 : end]:
-            tensor, strides = copies.get(index, weights[index]), self._parameters.strides[index]
+            tensor = copies.get(index, weights[index])
+            strides = self._parameters.strides[index]
             if not has_strides(tensor, strides):  # it has gaps, or the script has changed its memory format
                 tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
-            first, last = max(low, start), min(high, start + size)
+            first = max(low, start)
+            last = min(high, start + size)
             offset += tensor.storage_offset() + (first - start) * self._stride
             pieces.append(tensor.as_strided((last - first,), (self._stride,), offset))
             places.append(flat[first - low : last - low])

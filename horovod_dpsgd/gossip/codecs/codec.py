@@ -77,7 +77,8 @@ class CopyCodec(Codec):
     is_whole = True
 
     def __init__(self, parameters: FlatParameters, is_rounded: bool = False) -> None:
-        self._parameters, self.numel = parameters, parameters.numel
+        self._parameters = parameters
+        self.numel = parameters.numel
         self.dtype = torch.bfloat16 if is_rounded else parameters.dtype
         self._rounding = Rounding(parameters)
 

@@ -67,7 +67,8 @@ class Extrapolation:
         """Return v, and r + r^2 + ... + r^H."""
         earlier, last = (past[rows] for past in self.past["last"][1:])
         update = torch.sub(values, last, out=out).nan_to_num_(0, 0, 0)
-        new, old = update[:, ::SAMPLED], (last[:, ::SAMPLED] - earlier).nan_to_num_(0, 0, 0)
+        new = update[:, ::SAMPLED]
+        old = (last[:, ::SAMPLED] - earlier).nan_to_num_(0, 0, 0)
         # Unlike a cosine, this is small if only one of the two updates is a jump
         r = 2 * (new * old).sum(1, keepdim=True) / new.square().addcmul_(old, old).sum(1, keepdim=True)
         r = r.nan_to_num_(0).clamp_(0, MAX_CORRELATION)

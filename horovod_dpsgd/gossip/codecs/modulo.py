@@ -40,19 +40,23 @@ from horovod_dpsgd.topology import Topology
 log = logging.getLogger(__name__)
 
 LEVELS = 16  # of a code
-MIN_LENGTH, MAX_LENGTH = 64, 1024  # weights in a chunk. Short chunks rotate badly, and are only for tiny models
+# Weights in a chunk. Short chunks rotate badly, and are only for tiny models
+MIN_LENGTH = 64
+MAX_LENGTH = 1024
 MAX_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
 MIN_SHARES = 3  # to extrapolate. Larger shares are averaged so often that it gains nothing, and cost more memory
 LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
-FINEST, FIRST_SCALE = -44, 96
+FINEST = -44
+FIRST_SCALE = 96
 STEPS_PER_DISTANCE = 1.05  # the partners' root mean square difference over the scale. At 3 grid steps codes wrap
 FINER_WITH_ZEROS = 0.75  # multiplies the scale: three bits gain more by less rounding than they lose by wrapping
 ROUNDING_VARIANCE = 1 / 6  # of k, from rounding both partners' weights
 # The mean of (k / levels)^2 up to which no codes wrap around, and from which k is as good as uniform
-UNWRAPPED, UNIFORM = 0.035, 0.075
+UNWRAPPED = 0.035
+UNIFORM = 0.075
 MASKED = -1e9  # and below: attention masks, which would swamp the other weights of their chunk
 RUNAWAY = 30  # times the usual distance
 
@@ -92,7 +96,8 @@ class ModuloCodec(Codec):
         *,
         has_bounded_updates: bool = False,
     ) -> None:
-        graph, device = topology.graph, device or parameters.device
+        graph = topology.graph
+        device = device or parameters.device
         partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
         weights = sum(p.numel() for p in parameters.parameters)
         budget = 4 * weights / ratio / max(1, partners) - HEADER_BYTES
@@ -155,7 +160,8 @@ class ModuloCodec(Codec):
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         for batch, rows in self._share(exchange):
-            target, runs = self._parts(out, rows), self._runs(batch)
+            target = self._parts(out, rows)
+            runs = self._runs(batch)
             message = target.to(self._signs.device)
             values = torch.cat([self.chunks.read(weights, run) for run in runs])
             exponents = torch.cat([self._scales[run] for run in runs], out=message.scales) >> 2
@@ -175,7 +181,9 @@ class ModuloCodec(Codec):
 
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
         for batch, rows in self._share(exchange):
-            sent, runs, scales = self._parts(own, rows).to(self._signs.device), self._runs(batch), []
+            sent = self._parts(own, rows).to(self._signs.device)
+            runs = self._runs(batch)
+            scales = []
             sizes = [run.stop - run.start for run in runs]
             for message, share in others:
                 received = self._parts(message, rows).to(self._signs.device)
@@ -212,7 +220,8 @@ class ModuloCodec(Codec):
         is_large_part = self._position is not None and self.fraction > LARGE_PART
         row = 0
         while row < self._count:
-            start, count = (first + row) % len(self.chunks), min(self._count - row, self.chunks.at_once)
+            start = (first + row) % len(self.chunks)
+            count = min(self._count - row, self.chunks.at_once)
             if (is_large_part or self._count != self._full_count) and not self._signs.is_cpu:
                 count = 2 ** int(math.log2(min(count, self.chunks.at_once // 4 or 1)))
             yield slice(start, start + count), slice(row, row + count)
@@ -234,7 +243,8 @@ class ModuloCodec(Codec):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         # What was saved with another model or compression is measured anew
-        past, self._extrapolation.past = state.get("extrapolation", {}), {}
+        past = state.get("extrapolation", {})
+        self._extrapolation.past = {}
         if "scales" in state and state["scales"].shape == self._scales.shape:
             self._scales.copy_(state["scales"])
             if past.get("numel") == self.numel and self.observed_updates:
@@ -248,7 +258,9 @@ class RunawayCheck:
     """
 
     def __init__(self, interval: int) -> None:
-        self._interval, self._exchanges, self._usual = interval, 0, 0.0
+        self._interval = interval
+        self._exchanges = 0
+        self._usual = 0.0
         self._readback: Readback | None = None
 
     def note(self, scales: Tensor, probes: Tensor) -> None:
@@ -256,7 +268,8 @@ class RunawayCheck:
         if self._exchanges % self._interval:
             return
         if self._readback:
-            distance, weights = float(self._readback.result()[0]), self._readback.result()[1:]
+            distance = float(self._readback.result()[0])
+            weights = self._readback.result()[1:]
             usual = self._usual or max(distance, float(weights.abs().nanmedian()) / RUNAWAY)
             # The usual distance may grow with the third power of time, as in a warm-up with momentum
             self._usual = max(usual, min(distance, usual * (1 + self._interval / self._exchanges) ** 3))
@@ -276,7 +289,8 @@ def _regridded(message: Message, other: Message) -> Message:
     """
     is_zero = (message.codes & 0x11).amin(1, keepdim=True) == 0x11
     of_zeros = 0x55 + 0x66 * (other.scales >> 2 & 1)  # twice the offset of that grid, with the mark of a zero
-    scales, codes = other.scales.where(is_zero, message.scales), of_zeros.where(is_zero, message.codes)
+    scales = other.scales.where(is_zero, message.scales)
+    codes = of_zeros.where(is_zero, message.codes)
     return message._replace(scales=scales, codes=codes)
 
 

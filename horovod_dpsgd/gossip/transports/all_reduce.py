@@ -79,7 +79,8 @@ class AllReduceExchange(Exchange):
         return [(self._total.div_(self.learners.size), strength), (self._own, 1 - strength)]
 
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:
-        strength, total = self.topology.strength(self.step), as_types_of(block.weights, block.of(self._total))
+        strength = self.topology.strength(self.step)
+        total = as_types_of(block.weights, block.of(self._total))
         shares = [1.0, 0.0] if self._rounding.is_needed else [strength / self.learners.size, 1 - strength]
         mix_into(block.weights, [total, published], shares)
 

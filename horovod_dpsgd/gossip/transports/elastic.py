@@ -29,8 +29,11 @@ log = logging.getLogger(__name__)
 
 TIMING_WINDOW = 20  # exchanges. The median of their times is not moved by an evaluation or a checkpoint
 # A busy host slows any learner for a while, so a straggler must be slow in this many medians in a row, and this long
-MIN_SLOW_WINDOWS, MIN_SLOW_SECONDS = 3, 10.0
-MIN_SLOWDOWN, MIN_LAG_SECONDS = 1.5, 0.02  # by which a straggler's step exceeds the usual one
+MIN_SLOW_WINDOWS = 3
+MIN_SLOW_SECONDS = 10.0
+# by which a straggler's step exceeds the usual one
+MIN_SLOWDOWN = 1.5
+MIN_LAG_SECONDS = 0.02
 
 
 class ElasticExchange(PartnerExchange):
@@ -103,7 +106,8 @@ class ElasticExchange(PartnerExchange):
                 self._swap()  # it may raise, and then the leader would wait in vain
             self._row, places, received = self._ranks.scatter(self._wait_for_partners)
             restrict(self.topology, places)
-            self._received, self._swap = {k: part.view(self.codec.dtype) for k, part in received.items()}, None
+            self._received = {k: part.view(self.codec.dtype) for k, part in received.items()}
+            self._swap = None
 
     def _wait_for_partners(self, _: object) -> list[tuple[dict[int, float], list[int], dict[int, Tensor]]]:
         assert self._swap
@@ -113,18 +117,21 @@ class ElasticExchange(PartnerExchange):
         self._stragglers.end_wait()
         row = {k: swap.shares[k] for k in self._whole}
         row[self.learners.rank] = sum(share - row.get(k, 0) for k, share in self._row.items())
-        parts, places = {k: message.split(self._sizes) for k, message in self._whole.items()}, list(self._peers)
+        parts = {k: message.split(self._sizes) for k, message in self._whole.items()}
+        places = list(self._peers)
         by_rank = ({k: parts[k][rank] for k in parts} for rank in range(self._ranks.size))
         return [(row, [self.learners.rank, *places], received) for received in by_rank]
 
     def _wait_for_others(self) -> None:
         self._receive()
-        numel, device = self.codec.numel, self.parameters.device
+        numel = self.codec.numel
+        device = self.parameters.device
         self._partner_weights = {k: message[:numel].to(device) for k, message in self._received.items()}
         if self._ranks.is_leader:
             self._observe(self._received)
             if self._whole:
-                own, other = self._message.view(torch.uint8), next(iter(self._whole.values()))
+                own = self._message.view(torch.uint8)
+                other = next(iter(self._whole.values()))
                 self._network.note_average(self.codec.distance(own, other))
 
     def _mix_arrived(self) -> None:
@@ -138,14 +145,16 @@ class ElasticExchange(PartnerExchange):
         if self._ranks.is_leader and self._received:
             with self._network.changed:
                 self._network.spare.extend(self._whole.values())
-        self._received, self._whole = {}, {}
+        self._received = {}
+        self._whole = {}
 
 
 class StragglerCheck:
     """Names a learner that stays slow, once. Waiting spreads to all, so the time between waits counts."""
 
     def __init__(self, network: Network, local_steps: int) -> None:
-        self._network, self._local_steps = network, local_steps
+        self._network = network
+        self._local_steps = local_steps
         self._seconds: list[float] = []
         self._named: set[str] = set()
         self._slow_at: dict[str, list[float]] = {}  # the times of the medians since each has become slow

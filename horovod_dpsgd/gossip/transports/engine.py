@@ -26,7 +26,8 @@ class Pending:
     """A job that was given to the progress engine. awaited: whether the learner waits for it, by calling `done`."""
 
     def __init__(self, job: Job) -> None:
-        self._job, self.awaited = job, False
+        self._job = job
+        self.awaited = False
         self._outcome: Future[bool] = Future()
 
     def advance(self) -> float | None:
@@ -57,7 +58,8 @@ class ProgressEngine:
     """
 
     def __init__(self, learners: Learners, messages: MPIMessages | None = None) -> None:
-        self._learners, group = learners, learners.group
+        self._learners = learners
+        group = learners.group
         self.messages = messages or (GlooMessages(group) if isinstance(group, TorchGroup) else MPIMessages(learners))
         self._new: deque[Pending] = deque()
         self._wake = threading.Event()

@@ -28,9 +28,11 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.tensors import difference
 from horovod_dpsgd.topology import Hierarchical
 
-PUBLISHED, MIXED = 0, 1  # the counters: the number of steps with published weights, and with a mixed segment
+PUBLISHED = 0  # the counter of steps with published weights
+MIXED = 1  # the counter of steps with a mixed segment
 SEGMENT_UNIT = 64  # elements; segments then consist of whole cache lines for every dtype
-WEIGHTS, MEAN = 0, 1  # the areas: the published weights; this learner's segment of the mean, which is mixed in place
+WEIGHTS = 0  # the area of the published weights
+MEAN = 1  # the area of this learner's segment of the mean, which is mixed in place
 
 
 class NodeExchange(Exchange):
@@ -40,7 +42,8 @@ class NodeExchange(Exchange):
     """
 
     def _allocate(self) -> None:
-        learners, parameters = self.learners, self.parameters
+        learners = self.learners
+        parameters = self.parameters
         graph = self.topology.graph
         node_of = learners.node_of if mixes_everyone(learners) else ()
         self._nodes = graph if isinstance(graph, Hierarchical) else Hierarchical(graph.size, node_of=node_of)
@@ -78,7 +81,8 @@ class NodeExchange(Exchange):
         exchange = self.topology.exchange(step)
         if exchange is None:
             return 0
-        share, others = self.stop - self.start, self.learners.local_size - 1
+        share = self.stop - self.start
+        others = self.learners.local_size - 1
         remote = share if self._nodes.partner_node(exchange, self._node) is not None else 0
         local = self.parameters.numel - share + others * share
         return (remote if between_nodes else local + remote) * self.parameters.dtype.itemsize
@@ -115,19 +119,23 @@ class NodeExchange(Exchange):
         parts = []
         for k in self._locals:
             start, stop = self._segments[k]
-            low, high = max(block.start, start), min(block.stop, stop)
+            low = max(block.start, start)
+            high = min(block.stop, stop)
             if low < high:
                 parts.append(self._mean_of(k)[low - start : high - start])
-        strength, mean = self.topology.strength(self.step), torch.cat(parts)
+        strength = self.topology.strength(self.step)
+        mean = torch.cat(parts)
         if self._rounding.is_needed:
-            strength, mean = 1.0, self._rounded_mean(mean, self._threshold(), block.start)
+            strength = 1.0
+            mean = self._rounded_mean(mean, self._threshold(), block.start)
         mix_into(block.weights, [as_types_of(block.weights, block.split(mean)), published], [strength, 1 - strength])
 
     def _terms(self) -> list[tuple[Tensor, float]]:
         mean = self._staging.copy_in_joined([self._mean_of(k) for k in self._locals])
         strength = self.topology.strength(self.step)
         if self._rounding.is_needed:
-            strength, mean = 1.0, self._rounded_mean(mean, self._threshold())
+            strength = 1.0
+            mean = self._rounded_mean(mean, self._threshold())
         return [(mean, strength), (self._own, 1 - strength)]
 
     def _threshold(self) -> float:
@@ -151,7 +159,8 @@ class NodeExchange(Exchange):
             while not self.window.has_reached(k, PUBLISHED, step + 1):
                 yield IDLE
         share = slice(self.start, self.stop)
-        mean, weights = self._mean_of(self.learners.rank), [self.window.area(k, WEIGHTS)[share] for k in self._locals]
+        mean = self._mean_of(self.learners.rank)
+        weights = [self.window.area(k, WEIGHTS)[share] for k in self._locals]
         for part, *terms in zip(*(area.split(BLOCK_ELEMENTS) for area in (mean, *weights)), strict=True):
             mix_into([part], [[term.to(part)] for term in terms], [1 / len(terms)] * len(terms))
         other = self._nodes.partner_node(exchange, self._node)
@@ -176,7 +185,8 @@ class NodeExchange(Exchange):
         """Return the parts of this learner's segment by who has them on another node, which may have more learners."""
         overlaps = {}
         for rank, (start, stop) in enumerate(self._segments):
-            low, high = max(start, self.start), min(stop, self.stop)
+            low = max(start, self.start)
+            high = min(stop, self.stop)
             if low < high and self.learners.node_of[rank] == node:
                 overlaps[rank] = slice(low - self.start, high - self.start)
         return overlaps
@@ -189,7 +199,8 @@ def mixes_everyone(learners: Learners) -> bool:
 
 def segment(learners: Learners, rank: int, numel: int) -> tuple[int, int]:
     """Return the segment of `numel` elements that a learner averages for its node, as (start, stop)."""
-    local_rank, local_size = learners.local_rank_of(rank), learners.node_of.count(learners.node_of[rank])
+    local_rank = learners.local_rank_of(rank)
+    local_size = learners.node_of.count(learners.node_of[rank])
     units = -(-numel // SEGMENT_UNIT)
     start, stop = (units * end // local_size * SEGMENT_UNIT for end in (local_rank, local_rank + 1))
     return min(numel, start), min(numel, stop)

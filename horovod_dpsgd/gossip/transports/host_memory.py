@@ -27,7 +27,9 @@ log = logging.getLogger(__name__)
 
 # The window's counters: the last step whose weights are published, the number of steps mixed, and whether this learner
 # has left the exchange.
-PUBLISHED, MIXED, LEFT = 0, 1, 2
+PUBLISHED = 0
+MIXED = 1
+LEFT = 2
 
 
 class HostMemoryExchange(PartnerExchange):
@@ -41,7 +43,8 @@ class HostMemoryExchange(PartnerExchange):
     _has_warned_of_messages = False  # in this process
 
     def _allocate(self) -> None:
-        learners, parameters = self.learners, self.parameters
+        learners = self.learners
+        parameters = self.parameters
         areas = min(2, learners.local_size)  # messages need only one: their step ends when they are sent
         self.window = Window(learners, lambda _: [self._size_with_header] * areas, self.codec.dtype, is_required=False)
         if self.window.problem and learners.rank == 0 and not HostMemoryExchange._has_warned_of_messages:
@@ -49,9 +52,11 @@ class HostMemoryExchange(PartnerExchange):
             log.warning("weights are exchanged by messages, which is slower, because %s", self.window.problem)
         self._inboxes: list[Tensor] = []
         if learners.nodes > 1 or self.window.problem:
-            count, is_pinned = self._most_partners_away(), parameters.device.type == "cuda"
+            count = self._most_partners_away()
+            is_pinned = parameters.device.type == "cuda"
             puts = None if count is None else one_sided.connect(learners, self.window.areas[0], count, is_pinned)
-            self._engine, self._inboxes = ProgressEngine(learners, puts), puts.inboxes if puts else []
+            self._engine = ProgressEngine(learners, puts)
+            self._inboxes = puts.inboxes if puts else []
         self.route = describe_route(self.window, self._engine)
         self._staging = staging(parameters.device)
         if learners.size > 1:
@@ -61,7 +66,8 @@ class HostMemoryExchange(PartnerExchange):
 
     def _most_partners_away(self) -> int | None:
         """Return the most partners on other nodes in any step, or None if unknown. An MPI window cannot grow later."""
-        graph, learners = self.topology.graph, self.learners
+        graph = self.topology.graph
+        learners = self.learners
         if self.window.problem or graph.summed or type(graph) not in TOPOLOGIES.values():
             return None
         if graph.relabelled:
@@ -86,7 +92,9 @@ class HostMemoryExchange(PartnerExchange):
         super().close()
 
     def _free(self) -> None:
-        self._partner_weights, self._received, self._inboxes = {}, {}, []
+        self._partner_weights = {}
+        self._received = {}
+        self._inboxes = []
         self.window.free(self.learners)
 
     # Publishing
@@ -101,7 +109,8 @@ class HostMemoryExchange(PartnerExchange):
         return self._area(self.learners.rank, step)[: self.codec.numel]
 
     def _start(self) -> None:
-        step, rank = self._due, self.learners.rank
+        step = self._due
+        rank = self.learners.rank
         self._row, area = self.topology.row(step, rank), self._area(rank, step)
         self._write_rate(area)
         self._readers[step] = [k for k in self._row if k != rank and k in self.window.ranks]

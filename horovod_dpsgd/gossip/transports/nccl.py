@@ -40,7 +40,8 @@ class NcclExchange(PartnerExchange):
 
     def _peers(self) -> set[int]:
         """Return the learners that can become partners. Each connection takes memory on the GPU."""
-        graph, rank = self.topology.graph, self.learners.rank
+        graph = self.topology.graph
+        rank = self.learners.rank
         if graph.relabelled or type(graph) not in TOPOLOGIES.values():
             return set(range(graph.size)) - {rank}
         return {peer for step in range(graph.period) for peer in graph.partners(step, rank)}

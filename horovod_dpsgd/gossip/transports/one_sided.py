@@ -41,7 +41,8 @@ TESTED_LIBRARIES = re.compile(r"Open MPI v5\.(?!0\.\d(?!\d))|MPICH Version:\s*[4
 
 CACHE_LINE = 64
 
-TRIAL_BYTES, TRIAL_SWAPS = 2**23, 4
+TRIAL_BYTES = 2**23
+TRIAL_SWAPS = 4
 TOLERATED_SLOWDOWN = 1.25  # of Put against messages
 TIMING_NOISE = 2e-3  # seconds: waiting learners sleep for up to half of that
 

@@ -28,7 +28,9 @@ from horovod_dpsgd.gossip.transports.put_window import PutWindow
 if TYPE_CHECKING:
     from mpi4py import MPI
 
-MIN_SLOTS, MAX_SLOTS = 4, 18  # of a ring
+# of a ring
+MIN_SLOTS = 4
+MAX_SLOTS = 18
 MAX_WINDOW_BYTES = 2**27
 MAX_PAYLOAD_BYTES = 2**22  # more takes TCP several round trips anyway
 WHOLE = 2**64 - 1
@@ -43,7 +45,8 @@ class Packets:
     """Slots for payloads of up to `capacity` bytes, which is equal on all learners. Creating them is collective."""
 
     def __init__(self, world: MPI.Intracomm, capacity: int) -> None:
-        self._rank, self._slot_bytes = world.rank, _packet_bytes(capacity)
+        self._rank = world.rank
+        self._slot_bytes = _packet_bytes(capacity)
         fitting = MAX_WINDOW_BYTES // (world.size * self._slot_bytes)
         self._slots = min(max(fitting, MIN_SLOTS), MAX_SLOTS)
         self.window = PutWindow(world, np.zeros(world.size * self._slots * self._slot_bytes, np.uint8))
@@ -55,7 +58,8 @@ class Packets:
         Raises RuntimeError if the two differ in their step, or in the number of bytes.
         """
         number = self._swapped[rank]
-        window, packet = self.window, _sealed(payload, step)
+        window = self.window
+        packet = _sealed(payload, step)
         if number % (self._slots - 2) == 0:
             yield from window.flush(rank)
         # At the end of the slot, so that the trailer has a fixed place

@@ -72,17 +72,21 @@ class PartnerExchange(Exchange):
 
     def _terms(self) -> list[tuple[Tensor, float]]:
         # Copies from host memory are freed after this step
-        buffers, self._partner_weights = self._partner_weights | {self.learners.rank: self._own}, {}
+        buffers = self._partner_weights | {self.learners.rank: self._own}
+        self._partner_weights = {}
         return [(buffers[k], self._row[k]) for k in sorted(buffers)]
 
     def _mix_copies(self) -> None:
         """With 16-bit weights, add a rounded change for each partner, which that one subtracts."""
         if not self._rounding.is_needed:
             return super()._mix_copies()
-        others, rank, blocks = self._partner_weights, self.learners.rank, self._blocks
+        others = self._partner_weights
+        rank = self.learners.rank
+        blocks = self._blocks
         is_in_place = bool(self._gpu) and len(others) == 1 and self.codec.dtype == self.parameters.dtype
         if self._gpu:
-            blocks, self._partner_weights = self._gpu_blocks[is_in_place], {}  # as in `_terms`
+            blocks = self._gpu_blocks[is_in_place]
+            self._partner_weights = {}  # as in `_terms`
             if not self.ahead:
                 self._gpu.leave_out_non_finite(self._own, list(others.values()))
         for block in blocks.now():
@@ -94,7 +98,8 @@ class PartnerExchange(Exchange):
     @cached_property
     def _gpu_blocks(self) -> dict[bool, Blocks]:
         """By whether changes are computed in place. One block takes the fewest kernels, and small ones less memory."""
-        whole, small = self.parameters.numel, scratch_elements(self.parameters.nbytes // 3, self.parameters.dtype)
+        whole = self.parameters.numel
+        small = scratch_elements(self.parameters.nbytes // 3, self.parameters.dtype)
         return {True: Blocks(self.parameters, whole), False: Blocks(self.parameters, small)}
 
     def _mix_published(self, block: Block, published: list[Tensor]) -> None:

@@ -16,7 +16,8 @@ if TYPE_CHECKING:
 
 # Over TCP, Open MPI copies all that is put into buffers of its own, and keeps them: one Put would cost a copy of the
 # model. Linux's TCP has at most 4 MB in flight anyway
-PIECE_BYTES, PIECES_IN_FLIGHT = openmpi.FRAGMENT_BYTES, 8
+PIECE_BYTES = openmpi.FRAGMENT_BYTES
+PIECES_IN_FLIGHT = 8
 # MPI may hold a Put back until it is flushed. No tested library does, and a Flush spins for up to a round trip
 FLUSH_AFTER = 2.0  # seconds
 

@@ -20,7 +20,8 @@ FOLDER = "/dev/shm"
 MAPS = Path("/proc/self/maps")
 CGROUP = "the job's share of memory (cgroup)"
 # The first page of each learner's part is its header. `FileMemory` keeps these two in it, behind the window's counters
-SEMAPHORE, TOKEN = 1024, 2048
+SEMAPHORE = 1024
+TOKEN = 2048
 
 _libc = ctypes.CDLL(None)
 
@@ -84,7 +85,8 @@ class FileMemory(Memory):
     def create(self, rank: int, nbytes: int) -> Address:
         """Create this learner's part. Raises OSError."""
         file = self._files[rank] = tempfile.TemporaryFile(dir=FOLDER)  # noqa: SIM115
-        descriptor, token = file.fileno(), os.urandom(16)
+        descriptor = file.fileno()
+        token = os.urandom(16)
         os.posix_fallocate(descriptor, 0, nbytes)  # fails now if others have taken the space since the check
         os.pwrite(descriptor, token, TOKEN)
         os.lockf(descriptor, os.F_LOCK, 0)  # held until the process ends; forked workers do not inherit it
@@ -119,7 +121,8 @@ class FileMemory(Memory):
         return True
 
     def free(self) -> None:
-        self.parts, self._semaphores = {}, {}
+        self.parts = {}
+        self._semaphores = {}
         for file in self._files.values():
             file.close()
 
@@ -143,7 +146,9 @@ def allocate(learners: Learners, nbytes: int) -> tuple[Memory, str]:
 
 
 def _by_files(learners: Learners, nbytes: int, problem: str) -> tuple[Memory | None, str]:
-    memory, address, is_alone = FileMemory(), None, learners.local_size == 1
+    memory = FileMemory()
+    address = None
+    is_alone = learners.local_size == 1
     try:
         address = None if problem or is_alone else memory.create(learners.rank, nbytes)
     except OSError as error:
@@ -161,13 +166,18 @@ def _by_files(learners: Learners, nbytes: int, problem: str) -> tuple[Memory | N
 def lack_of_space(learners: Learners, nbytes: int) -> str:
     """Return "" if `nbytes` of each of this node's learners fit into shared memory, else what lacks. Collective."""
     # Without MPI a script could do with messages, and must not fail because its DataLoader finds no shared memory
-    folder, share, reserve = FOLDER, 0.5, ", half of which is left to data loaders"
+    folder = FOLDER
+    share = 0.5
+    reserve = ", half of which is left to data loaders"
     if learners.group.uses_mpi:
         trial = MPIMemory(learners, mmap.PAGESIZE)  # shows in which folder MPI puts windows
-        folder, share, reserve = backing_folder(trial.parts[learners.rank].ctypes.data, MAPS.read_text()), 1, ""
+        folder = backing_folder(trial.parts[learners.rank].ctypes.data, MAPS.read_text())
+        share = 1
+        reserve = ""
         trial.free()
     sizes, spaces = zip(*learners.gather_on_node((nbytes, free_space(folder))), strict=True)
-    needed, (free, limit) = sum(sizes), min(spaces)
+    needed = sum(sizes)
+    (free, limit) = min(spaces)
     if needed <= share * free:
         return ""
     remedies = {CGROUP: ", or ask for more memory (docker: --memory, Slurm: --mem)", "": ""}

@@ -138,8 +138,11 @@ class Window:
         other. MPICH reads the value twice, to return it and to compare it. If a plain store released the lock between
         the two, a learner would take it but be told that it failed, and would never release it.
         """
-        origin, compare, result = np.array([new], np.int64), np.array([old], np.int64), np.empty(1, np.int64)
-        window, target = cast(MPIMemory, self._memory).window, self.learners.local_rank_of(rank)
+        origin = np.array([new], np.int64)
+        compare = np.array([old], np.int64)
+        result = np.empty(1, np.int64)
+        window = cast(MPIMemory, self._memory).window
+        target = self.learners.local_rank_of(rank)
         window.Compare_and_swap(origin, compare, result, target, 8 * LOCK)
         window.Flush(target)
         return bool(result[0] == old)
@@ -155,7 +158,10 @@ class Window:
             learners.barrier("the end of the exchange")
         for address in self._pinned:
             torch.cuda.cudart().cudaHostUnregister(address)
-        self._counters, self._areas, self.areas = {}, {}, []  # a file's memory goes with the last view of it
+        # A file's memory goes with the last view of it
+        self._counters = {}
+        self._areas = {}
+        self.areas = []
         self._memory.free()
 
 

@@ -102,7 +102,8 @@ def epochs_of(optimizer: Any, loader: Any, count: int, steps: int) -> Iterator[t
 
 def end_pass(loader: Any) -> None:
     """Tell accelerate that a loader is no longer in use, although it was not read to its end."""
-    state, dataset = GradientState(), getattr(loader, "dataset", None)
+    state = GradientState()
+    dataset = getattr(loader, "dataset", None)
     while (active := state.active_dataloader) is not None and active.dataset is dataset:
         active.end()
 
@@ -115,7 +116,9 @@ class TrainingLoader:
     """
 
     def __init__(self, loader: Any, accelerator: Any, passes: int | None) -> None:
-        self._loader, self._accelerator, self.passes = seekable(loader), accelerator, passes
+        self._loader = seekable(loader)
+        self._accelerator = accelerator
+        self.passes = passes
         self._stream = (batch for _, batches in self._epochs() for batch in batches)
         self._loaded: tuple[int, int] | None = None  # the checkpoint's step, and its batches since the epoch began
 
@@ -145,7 +148,8 @@ class TrainingLoader:
 
     def resume(self) -> None:
         """Call it after `load_state`. The script's next pass is that of the checkpoint's epoch."""
-        step, progress = self._state_sync.step, self._state_sync.progress
+        step = self._state_sync.step
+        progress = self._state_sync.progress
         into_epoch = (step + progress.offset) % (progress.epoch_steps or self.steps)
         self._loaded = step, into_epoch * self._accelerator.steps_accumulated
         self.passes = self.position(step) // self.steps
@@ -176,7 +180,8 @@ class TrainingLoader:
     def _one_pass(self, number: int) -> Iterator[Any]:
         if self._loaded and (first := self.position(self._loaded[0]) // self.steps) != self._loaded[0] // self.steps:
             log.warning("the number of places has changed: start the loop at epoch %d, not by the step", first)
-        optimizer, (epoch, batches) = self._accelerator.mean.optimizers[0], next(self._epochs())
+        optimizer = self._accelerator.mean.optimizers[0]
+        (epoch, batches) = next(self._epochs())
         usage = optimizer.participant.usage
         before = usage.steps
         for batch in batches if number >= epoch else ():
@@ -185,4 +190,5 @@ class TrainingLoader:
                 optimizer._script_check.warn(OWN_LOOP)
         end_pass(self._loader)
         if number < epoch or usage.steps > before:  # else the script has only looked at the data
-            self.passes, self._loaded = number + 1, None
+            self.passes = number + 1
+            self._loaded = None

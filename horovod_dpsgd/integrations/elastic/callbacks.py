@@ -44,7 +44,8 @@ class ElasticCallbackHandler(CallbackHandler):
                 call(logger, "on_train_begin")
         for callback in self.callbacks:
             control = call(callback, event, **kwargs)
-        state.is_world_process_zero, state.is_local_process_zero = is_main, is_local_main
+        state.is_world_process_zero = is_main
+        state.is_local_process_zero = is_local_main
         return control
 
 

@@ -37,7 +37,9 @@ def numbered_folders(parent: Path, prefix: str) -> dict[int, Path]:
 def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str], object]) -> Path:
     """Let one learner call `save`, accelerate's `save_state`, with a hidden folder, and rename that. Collective."""
     project = accelerator.project_configuration
-    is_numbered, iteration, outdated = project.automatic_checkpoint_naming, project.iteration, []
+    is_numbered = project.automatic_checkpoint_naming
+    iteration = project.iteration
+    outdated = []
     if is_numbered:  # a new learner has not counted the job's checkpoints
         earlier = numbered_folders(Path(project.project_dir, "checkpoints"), "checkpoint_")
         for optimizer in accelerator.mean.optimizers if earlier else ():
@@ -87,7 +89,8 @@ def save_locally(accelerator: Any, folder: Path, save: Callable[[str], object], 
     weights, under a second name. Collective among the learner's ranks.
     """
     (optimizer,), leader = accelerator.mean.optimizers, connect().leader
-    step, prefix = optimizer.steps_taken, f".learner-{leader.place}.partial-"
+    step = optimizer.steps_taken
+    prefix = f".learner-{leader.place}.partial-"
 
     def write(_membership: object) -> None:
         _delete(*folder.parent.glob(f"{prefix}*"), *folder.glob(f"{prefix}*"))
@@ -122,7 +125,8 @@ def load_locally(optimizer: DecentralizedOptimizer, folder: Path) -> None:
         if not (present := _local_files_in(folder, step)):  # it holds the mean
             return None
         by_learner = local_files.of_framework(folder)
-        files, own = local_files.saved_with(present[0], by_learner.values()), by_learner.get(connect().leader.place)
+        files = local_files.saved_with(present[0], by_learner.values())
+        own = by_learner.get(connect().leader.place)
         return local_files.load_mean(local_files.to_resume_from(files, own, optimizer._run.min_learners))
 
     if state := connect().leader.ranks.share(read):  # it may be some steps away from the framework's scheduler

@@ -43,7 +43,8 @@ class ElasticTrainer(Trainer):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._signals, self._saved_step = DeferredSignals(), 0
+        self._signals = DeferredSignals()
+        self._saved_step = 0
         self.callback_handler.__class__ = ElasticCallbackHandler  # Trainer has no option for another one
         for callback in list(self.callback_handler.callbacks):
             if type(callback).__name__ == "JITCheckpointCallback":  # it would save on one learner, and end the job
@@ -70,7 +71,8 @@ class ElasticTrainer(Trainer):
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
         self.accelerator.awaits_training_loader = False
         _, steps_per_epoch, *others = super().set_initial_training_values(*args, **kwargs)
-        self._flow, callbacks = _JobFlow(self, steps_per_epoch), self.callback_handler.callbacks
+        self._flow = _JobFlow(self, steps_per_epoch)
+        callbacks = self.callback_handler.callbacks
         callbacks[:] = [self._flow if isinstance(each, DefaultFlowCallback) else each for each in callbacks]
         if state := self._resumed:
             limit = self.args.max_steps
@@ -95,8 +97,10 @@ class ElasticTrainer(Trainer):
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         """The first learner writes all files of a mean. If it dies meanwhile, the next one does."""
-        state, run = self.state, Path(self._get_output_dir(trial))
-        folder, save = run / f"checkpoint-{state.global_step}", partial(super()._save_checkpoint, model, trial)
+        state = self.state
+        run = Path(self._get_output_dir(trial))
+        folder = run / f"checkpoint-{state.global_step}"
+        save = partial(super()._save_checkpoint, model, trial)
         of_earlier_run = trainer_state(folder)
 
         def write() -> None:
@@ -129,7 +133,8 @@ class ElasticTrainer(Trainer):
 
     def _outdated(self, run: Path) -> list[Path]:
         """Return what `save_total_limit` deletes. After a signal the folders of nearby steps form one checkpoint."""
-        state, limit = self.state, self.args.save_total_limit
+        state = self.state
+        limit = self.args.save_total_limit
         if not limit or limit < 0 or self._is_local_save_due:
             return []
         earlier = {at: path for at, path in numbered_folders(run, "checkpoint-").items() if at < state.global_step}
@@ -145,13 +150,16 @@ class _JobFlow(DefaultFlowCallback):
     """
 
     def __init__(self, trainer: ElasticTrainer, steps_per_epoch: int) -> None:
-        self._trainer, self._steps_per_epoch, self.own_steps = trainer, steps_per_epoch, 0
+        self._trainer = trainer
+        self._steps_per_epoch = steps_per_epoch
+        self.own_steps = 0
         self.is_asked_to_save = False
 
     def on_train_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
         (self._optimizer,) = self._trainer.accelerator.mean.optimizers
         self._optimizer.register_state(self._trainer.lr_scheduler, self, self._trainer._token_weights)
-        self._max_steps, scheduler = state.max_steps, self._trainer.lr_scheduler
+        self._max_steps = state.max_steps
+        scheduler = self._trainer.lr_scheduler
         self._follow_job(args, state)
         is_by_epochs = args.max_steps <= 0 and self._trainer._created_lr_scheduler
         if self._offset and is_by_epochs and isinstance(scheduler, LambdaLR):
@@ -167,7 +175,8 @@ class _JobFlow(DefaultFlowCallback):
         state.max_steps = self._max_steps - (0 if args.max_steps > 0 else self._offset)
 
     def on_step_begin(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any) -> None:
-        self._before, stop_at = state.global_step, self._optimizer._run.stop_at
+        self._before = state.global_step
+        stop_at = self._optimizer._run.stop_at
         periods = [(state.eval_steps, args.eval_strategy), (state.save_steps, args.save_strategy)]
         for every in [state.max_steps, *(n for n, by in periods if n and by == "steps")]:
             stop_at((self._before // every + 1) * every)

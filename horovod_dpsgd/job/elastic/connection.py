@@ -30,7 +30,9 @@ LARGE = 2**20  # bytes. A worker thread does transfers of this size or more, in 
 TRANSFER_TIMEOUT = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns a partial result
 PIECE = 2**20  # bytes that are encrypted or decrypted before other connections have their turn
 IP_BIND_ADDRESS_NO_PORT = 24  # in `socket` from Python 3.12
-MIN_WINDOW, MAX_ROUND_TRIPS, QUEUE_SECONDS = 2**13, 64, 0.05  # of `write_gently`. The window is in bytes
+MIN_WINDOW = 2**13  # bytes, for `write_gently`
+MAX_ROUND_TRIPS = 64  # for `write_gently`
+QUEUE_SECONDS = 0.05  # for `write_gently`
 MIN_RTT = struct.Struct("148xI")  # tcpi_min_rtt in Linux's struct tcp_info
 CLOSED = "the connection was closed"
 
@@ -49,10 +51,13 @@ class Connection:
     """
 
     def __init__(self, connection: socket.socket) -> None:
-        self._socket, self._reason = connection, CLOSED
-        self.silent, self.received = 0.0, 0
+        self._socket = connection
+        self._reason = CLOSED
+        self.silent = 0.0
+        self.received = 0
         self._tls: ssl.SSLObject | None = None
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         connection.settimeout(None)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, TRANSFER_TIMEOUT)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, TRANSFER_TIMEOUT)
@@ -91,7 +96,8 @@ class Connection:
 
         TCP fills a slow link's queue until packets are lost. The host's other connections then stall for seconds.
         """
-        least, written = max(MIN_WINDOW, len(memory) // MAX_ROUND_TRIPS), 0
+        least = max(MIN_WINDOW, len(memory) // MAX_ROUND_TRIPS)
+        written = 0
         history = deque[tuple[float, int]]()  # recent times, and the bytes that were acknowledged by then
         while written < len(memory):
             (in_flight, round_trip), now = self._flight(), time.monotonic()
@@ -186,7 +192,9 @@ def boot_id() -> str:
 
 
 async def _until_ready(connection: socket.socket, is_reading: bool) -> None:
-    loop, ready, descriptor = asyncio.get_running_loop(), asyncio.Event(), connection.fileno()
+    loop = asyncio.get_running_loop()
+    ready = asyncio.Event()
+    descriptor = connection.fileno()
     (loop.add_reader if is_reading else loop.add_writer)(descriptor, ready.set)
     try:
         await ready.wait()

@@ -24,7 +24,8 @@ class BatchCount:
     def __init__(self, network: Network) -> None:
         self._network = network
         self.stops: set[int] = set()
-        self.saved_for, self._can_save = 0, False
+        self.saved_for = 0
+        self._can_save = False
         self._merged: dict[Peer, Sequence[int]] = {}  # the counts of each peer that need not be merged again
 
     @property
@@ -51,7 +52,8 @@ class BatchCount:
     def hear_all(self, step: int) -> int:
         """Merge the counts in the others' statuses, and return the highest step that one of them has reached."""
         with self._network.changed:
-            before, run_id = self._merged, self._network.status.run_id
+            before = self._merged
+            run_id = self._network.status.run_id
             peers = [peer for peer in self._network.peers.values() if peer.status.run_id == run_id]
             for peer in {*before, *peers}:  # one that has ended since has a count, too
                 if peer.status.run_id == run_id and peer.status.batches is not before.get(peer):
@@ -64,7 +66,8 @@ class BatchCount:
         """Count a batch of this learner, which it began at `step`, and return its next step."""
         network = self._network
         with network.changed:  # so that no save is acknowledged between choosing the step and reporting it
-            furthest, counts = self.hear_all(step), self.by_place
+            furthest = self.hear_all(step)
+            counts = self.by_place
             counts[network.status.place or 0] += 1
             self.stops = {stop for stop in self.stops if stop > step}
             reached = self.origin + sum(counts) // len(counts)
@@ -85,7 +88,8 @@ class BatchCount:
         waits for a round trip, until the network's thread of every other has acknowledged the request. None goes
         beyond the furthest step from then on, and each saves when it has reached that step.
         """
-        network, self._can_save = self._network, True
+        network = self._network
+        self._can_save = True
         if wants_save and network.status.saves <= self.saved_for:
             network.announce(saves=self.saved_for + 1)
         if network.status.saves <= self.saved_for:
@@ -109,7 +113,8 @@ class BatchCount:
 
         A learner skips a number if it trains on although it has passed the step at which others wait.
         """
-        own, indices = self._network.status, []
+        own = self._network.status
+        indices = []
         for status in (own, *(peer.status for peer in self._network.training().values())):
             last = MeanIndex.last(status)
             is_over = status is own or status.step < step

@@ -16,7 +16,9 @@ class EventLog:
 
     def __init__(self, job: str) -> None:
         path = os.environ.get("DPSGD_EVENTS")
-        self.job, self._path, self._has_warned = job, path and os.path.abspath(path), False
+        self.job = job
+        self._path = path and os.path.abspath(path)
+        self._has_warned = False
 
     def write(self, event: str, status: Status, **details: Any) -> None:
         """status: of this learner. A file that cannot be written does not stop training."""

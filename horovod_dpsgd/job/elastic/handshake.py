@@ -33,7 +33,9 @@ from horovod_dpsgd.job.elastic.timeouts import HANDSHAKE_TIMEOUT
 
 PROTOCOL = b"DPSGD/13"
 TOKEN = 32  # bytes of a nonce, and of an HMAC-SHA256
-MAX_FROM_CLIENT, MAX_FROM_LISTENER = 2**16, 2**22  # bytes of a signed message
+# Bytes of a signed message
+MAX_FROM_CLIENT = 2**16
+MAX_FROM_LISTENER = 2**22
 
 
 class Refused(ConnectionError):
@@ -44,7 +46,9 @@ class Handshake:
     """One side of the handshake. With an empty secret it admits whoever speaks the protocol, and does not encrypt."""
 
     def __init__(self, connection: Connection, secret: str, is_client: bool) -> None:
-        self._connection, self._secret, self._is_client = connection, os.fsencode(secret), is_client
+        self._connection = connection
+        self._secret = os.fsencode(secret)
+        self._is_client = is_client
         self._own, self._other = (b"client", b"listener") if is_client else (b"listener", b"client")
         self._transcript = b""
 
@@ -54,7 +58,8 @@ class Handshake:
         encrypt: whether to use TLS, unless the connection stays within this host. None: as the listener's job does.
         """
         await self._exchange_nonces()
-        encrypt, route = encrypt and bool(self._secret), self._connection.local_route()
+        encrypt = encrypt and bool(self._secret)
+        route = self._connection.local_route()
         terms: dict[str, Any] = {"encrypt": encrypt, "route": route}
         if self._is_client:
             await self.send(terms)
@@ -77,7 +82,9 @@ class Handshake:
                 raise Refused("its certificate is not the one that it has signed: the connection is intercepted")
 
     async def _exchange_nonces(self) -> None:
-        read, write, nonce = self._connection.read, self._connection.write, secrets.token_bytes(TOKEN)
+        read = self._connection.read
+        write = self._connection.write
+        nonce = secrets.token_bytes(TOKEN)
         if self._is_client:
             await write(PROTOCOL + nonce)
         protocol = await read(len(PROTOCOL))

@@ -97,15 +97,19 @@ class Health:
     def __init__(self, network: Network) -> None:
         self._network = network
         self._weights = self._buffers = Survey(math.inf)
-        self.outdated_since, self._has_warned = 0, False
-        self._checked_at, self._largest = [-1, 0], 0.0  # of the last check, whose result other learners may ask for
+        self.outdated_since = 0
+        self._has_warned = False
+        # of the last check, whose result other learners may ask for
+        self._checked_at = [-1, 0]
+        self._largest = 0.0
         self._questions: dict[Peer, list[int]] = {}  # the check that each of them waits for
         self._answers: dict[Peer, float] = {}
         network.handlers[LARGEST] = self._receive
 
     def accept(self, weights: Survey, buffers: Survey) -> None:
         """Accept these values as normal, including infinities such as a mask's. NaN weights are never accepted."""
-        self._weights, self._buffers = weights, buffers
+        self._weights = weights
+        self._buffers = buffers
         self._change_to(WeightState.ALL_DIVERGED if weights.nan else WeightState.GOOD)
 
     def note_outdated(self, since: int) -> None:
@@ -119,7 +123,8 @@ class Health:
 
     def check(self, now: Survey, buffers: Survey | None = None) -> bool:
         """Return whether the weights may be sent. buffers: are given for a mean, which precedes the step's exchange."""
-        status, usual = self._network.status, max(self._weights.largest, 1)
+        status = self._network.status
+        usual = max(self._weights.largest, 1)
         if status.has_diverged:
             return False
         is_finite = now.is_as_finite_as(self._weights) and (buffers or Survey()).is_as_finite_as(self._buffers)
@@ -145,7 +150,8 @@ class Health:
 
     def _largest_of_others(self) -> float:
         """Return the median of the healthy learners' largest weights at this check; without any, this learner's."""
-        network, self._answers = self._network, {}
+        network = self._network
+        self._answers = {}
         asked = network.training().values()
         for peer in asked:
             peer.post_urgent({"tag": [LARGEST], "at": self._checked_at})

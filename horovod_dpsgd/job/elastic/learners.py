@@ -62,7 +62,8 @@ class Leader:
         """Like `call`, but `work` also gets the `report` of every rank."""
 
         def with_view(reports: list[Any]) -> list[tuple[Result, int, list[int]]]:
-            result, network = work(self.membership, reports), self.membership.network
+            result = work(self.membership, reports)
+            network = self.membership.network
             return [(result, network.status.stage, sorted({self.place, *network.training()}))] * len(reports)
 
         result, self.stage, self.training = self.ranks.scatter(with_view, report)
@@ -104,7 +105,8 @@ class ElasticLearners(Learners):
         return replace(ranks.group, stall_timeout=self.stall_timeout if ranks.is_leader else 0)
 
     def counterparts(self, ranks: Sequence[int]) -> Learners:
-        places, hosts = tuple(range(len(ranks))), tuple(self.hosts[rank] for rank in ranks)
+        places = tuple(range(len(ranks)))
+        hosts = tuple(self.hosts[rank] for rank in ranks)
         return replace(self, _rank=self.leader.place, node_of=places, hosts=hosts, are_counterparts=True)
 
     def training(self) -> Sequence[int]:
@@ -130,7 +132,8 @@ class ElasticLearners(Learners):
         return self._mean_of_ranks(tensors, dtype, of_places)
 
     def _mean_of_ranks(self, tensors: Sequence[Tensor], dtype: torch.dtype, of_places: Callable[..., Tensor]) -> Tensor:
-        ranks, tensors = self.leader.ranks, [t.detach() for t in tensors]
+        ranks = self.leader.ranks
+        tensors = [t.detach() for t in tensors]
         if all(t.is_floating_point() for t in tensors):  # sums are in float64 anyway, so 16-bit weights travel as such
             dtype = functools.reduce(torch.promote_types, (t.dtype for t in tensors))
 
@@ -150,7 +153,8 @@ class ElasticLearners(Learners):
     def _mean_of_places(
         self, tensors: Sequence[Tensor], dtype: torch.dtype, is_of_model: bool = False, is_coded: Coding = False
     ) -> Tensor:
-        membership, status = self.membership, self.membership.network.status
+        membership = self.membership
+        status = self.membership.network.status
 
         def flatten() -> Tensor:
             return torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors])
@@ -211,7 +215,8 @@ def _join() -> Membership:
 def connect() -> ElasticLearners:
     """Find the job that the environment names, and take a place in it. Returns the same object every time."""
     _check_process()
-    size, alone = ranks_per_learner(), Alone()
+    size = ranks_per_learner()
+    alone = Alone()
     if size > 1:
         processes.end_with_parent()  # a torchrun that is killed cannot end its workers
     own = describe(torch_distributed.everyone() if size > 1 else alone)

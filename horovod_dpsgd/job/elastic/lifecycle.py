@@ -51,8 +51,11 @@ class Lifecycle:
     """
 
     def __init__(self, network: Network) -> None:
-        self._network, self._options = network, network.options
-        self.writer, self.probes, self._record = WriterRole(network), Probes(network), network.record
+        self._network = network
+        self._options = network.options
+        self.writer = WriterRole(network)
+        self.probes = Probes(network)
+        self._record = network.record
         self.signals: DeferredSignals | None = None
         self._known: dict[int, Peer] = {}  # by place, the last learner that has trained there with this one
         self._exit_status: Any = None  # that the script has passed to `sys.exit`
@@ -159,7 +162,8 @@ class Lifecycle:
 
     def check(self) -> None:
         """Wait for the quorum. Exit if there is none, or if this learner is left over from a job that has ended."""
-        network, step = self._network, self._network.status.step
+        network = self._network
+        step = self._network.status.step
         network.note_awake()
         self.exit_if_job_failed()
         if network.was_suspended:
@@ -239,7 +243,9 @@ class Lifecycle:
 
     def _has_exited_with_zero(self, peer: Peer) -> bool:
         """Read the launcher's record: a script that raises SystemExit itself announces its end with any status."""
-        status, record, deadline = None, records.Record(peer.status.record), time.monotonic() + STALL_TIMEOUT
+        status = None
+        record = records.Record(peer.status.record)
+        deadline = time.monotonic() + STALL_TIMEOUT
         while record.get(records.FOUND_JOB) and time.monotonic() < deadline:  # its launcher runs on this host
             if status := record.get(records.EXIT_STATUS):
                 break
@@ -254,7 +260,8 @@ class Lifecycle:
         """Exit without writing anything. After the default status the launcher starts no replacement."""
         self._is_aborted = True
         if self._record_failure():  # a replacement would wait forever for the learners that have exited
-            reason, status = RESULT_NOT_WRITTEN, BAD_INPUT
+            reason = RESULT_NOT_WRITTEN
+            status = BAD_INPUT
         log.error("learner %s stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
 
@@ -299,7 +306,9 @@ class Lifecycle:
 
     def _finish(self) -> str | None:
         """Wait for the job's outcome, or until others are so far ahead that they will fail. Returns any problem."""
-        network, own, training = self._network, self._network.status, self._network.training()
+        network = self._network
+        own = self._network.status
+        training = self._network.training()
         self._known |= training
         if own.stage == Stage.TRAINING:
             network.announce(stage=Stage.FINISHED)
@@ -333,7 +342,8 @@ class Lifecycle:
 
     def _deciding(self) -> list[Peer]:
         """Return the learners that may still announce the outcome."""
-        own, peers = self._network.status, self._network.peers.values()
+        own = self._network.status
+        peers = self._network.peers.values()
         return [p for p in peers if p.status.is_first and p.status.run_id == own.run_id and not own.outcome]
 
     def _wait_at_end(self, awaited: Callable[[], list[Peer]]) -> None:

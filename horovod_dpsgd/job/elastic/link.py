@@ -43,10 +43,12 @@ class Link(Connection):
 
     def __init__(self, connection: socket.socket) -> None:
         super().__init__(connection)
-        self.message_end, self.used = 0, asyncio.Event()
+        self.message_end = 0
+        self.used = asyncio.Event()
 
     async def send(self, message: Message) -> None:
-        header, size = json.dumps(message.header, separators=(",", ":")).encode(), len(message.payload)
+        header = json.dumps(message.header, separators=(",", ":")).encode()
+        size = len(message.payload)
         await self.write(PREFIX.pack(PROTOCOL, len(header), size) + header)
         if size:
             self.used.set()

@@ -24,7 +24,9 @@ class PeerMailbox(Mailbox):
     is_reliable = False
 
     def __init__(self, network: Network | None, tag: str, fields: dict[str, Any]) -> None:
-        self._network, self._tag, self._fields = network, tag, fields
+        self._network = network
+        self._tag = tag
+        self._fields = fields
         self._payload = next((name for name, kind in fields.items() if kind is bytes), None)
         self._arrived = deque[tuple[int, Any]](maxlen=KEPT)
         if network:

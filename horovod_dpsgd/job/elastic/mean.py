@@ -32,7 +32,8 @@ log = logging.getLogger(__name__)
 
 ATTEMPTS = 4
 # The tensor is averaged in this many segments, one after the other, so that the pieces in transit need little memory
-SEGMENTS, MIN_SEGMENT = 8, 2**18  # elements
+SEGMENTS = 8
+MIN_SEGMENT = 2**18  # elements
 
 
 class MeanIndex(NamedTuple):
@@ -129,13 +130,15 @@ def traffic(nbytes: float, learners: int) -> float:
 
 def meet(network: Network) -> None:
     """Wait for the learners that would take part in a mean now. This counts as a mean, but only does the check-in."""
-    index, nothing = MeanIndex.last(network.status).next(is_of_weights=True), torch.empty(0, device="cpu")
+    index = MeanIndex.last(network.status).next(is_of_weights=True)
+    nothing = torch.empty(0, device="cpu")
     _Call(network, index, nothing, counts=False, kind="meeting").check_in(0, is_finished=False)
 
 
 def _call_site() -> int:
     """Return a checksum of the lines of the script that have led here. Installed code may differ between hosts."""
-    frames, installed = traceback.walk_stack(sys._getframe()), (sys.prefix, sys.base_prefix, "<frozen")
+    frames = traceback.walk_stack(sys._getframe())
+    installed = (sys.prefix, sys.base_prefix, "<frozen")
     return hash(tuple(line for frame, line in frames if not frame.f_code.co_filename.startswith(installed)))
 
 
@@ -146,7 +149,10 @@ class _Call:
         self, network: Network, index: MeanIndex, tensor: Tensor, counts: bool, kind: str, has_fast_links: bool = False
     ) -> None:
         assert network.status.place is not None
-        self._network, self.place, self.index, self.tensor = network, network.status.place, index, tensor
+        self._network = network
+        self.place = network.status.place
+        self.index = index
+        self.tensor = tensor
         self._own = {
             "born": network.status.born,
             "candidate": list(Candidate.of(network.status)),
@@ -205,12 +211,14 @@ class _Call:
 
     def by_pieces(self, attempt: int, sizes: Sequence[int]) -> bool:
         """Overwrite the tensor with the mean, and return whether that has succeeded."""
-        checksum, rounds = zlib.crc32(json.dumps(self.members).encode()), itertools.count(1)
+        checksum = zlib.crc32(json.dumps(self.members).encode())
+        rounds = itertools.count(1)
         if all(member["has_fast_links"] for member in self.members.values()):  # the checksum covers these, too
             sizes = ()
 
         def all_to_all(pieces: dict[int, Tensor]) -> dict[int, Tensor]:
-            header, is_bulk = {"roll": checksum}, bool(sizes)
+            header = {"roll": checksum}
+            is_bulk = bool(sizes)
             messages = {place: Message(header, piece.view(torch.uint8), is_bulk) for place, piece in pieces.items()}
             came = Round(self._network, MEAN, [*self.index, attempt, next(rounds)], messages).messages()
             if len(came) < len(self.members) - 1 or any(each.header["roll"] != checksum for each in came.values()):
@@ -228,7 +236,8 @@ class _Call:
 
     def _average_by_codes(self, all_to_all: AllToAll, sizes: Sequence[int]) -> None:
         coded = CodedMean(self.place, list(self.members), self.counted, all_to_all)
-        whole, length = range(len(self.tensor)), segment_length(len(self.tensor))
+        whole = range(len(self.tensor))
+        length = segment_length(len(self.tensor))
         for start in whole[::length]:
             coded.average_(self.tensor, sizes, whole[start : start + length])
 
@@ -248,8 +257,10 @@ class _Call:
         This is for learners that cannot agree on a check-in, as when two of them cannot reach each other. All add
         the tensors in the order of their places, so that those with the same members get the same bits.
         """
-        places, counted = self._network.options.places, self.counted
-        total, members = torch.zeros_like(self.tensor, dtype=torch.promote_types(self.tensor.dtype, torch.float32)), {}
+        places = self._network.options.places
+        counted = self.counted
+        total = torch.zeros_like(self.tensor, dtype=torch.promote_types(self.tensor.dtype, torch.float32))
+        members = {}
         for other in range(places):
             # Both partners must use the same index, and a learner's indices must grow. The sum of the places does both
             index = [*self.index, attempt, self.place + other + 1]

@@ -31,7 +31,9 @@ from horovod_dpsgd.job.learners import STALL_TIMEOUT
 
 log = logging.getLogger(__name__)
 
-REQUEST, REPLY = ("request",), ("reply",)  # tags
+# Tags
+REQUEST = ("request",)
+REPLY = ("reply",)
 EARLY_NUMBERS = 1024  # in all means before the job begins. Every heartbeat carries them, for later learners
 
 
@@ -50,8 +52,11 @@ class Membership:
     def __init__(self, network: Network) -> None:
         self.network = network
         self._started = time.monotonic()
-        self.lifecycle, self.health, self.count = Lifecycle(network), Health(network), BatchCount(network)
-        self.probes, self._request_numbers = self.lifecycle.probes, itertools.count()
+        self.lifecycle = Lifecycle(network)
+        self.health = Health(network)
+        self.count = BatchCount(network)
+        self.probes = self.lifecycle.probes
+        self._request_numbers = itertools.count()
         self.averaged_with: list[int] = []
         self._last_resume = 0  # the highest step from which another learner has resumed, even if it is lost since
         self.mean_index: Callable[[int], list[int]] = lambda step: [step]
@@ -144,7 +149,8 @@ class Membership:
 
     def _count_choosing_earlier(self) -> int:
         """Return how many learners have yet to choose a place, and choose before this one."""
-        own, choosing = self.network.status, [other for other in self._others() if other.place is None]
+        own = self.network.status
+        choosing = [other for other in self._others() if other.place is None]
         return sum((other.is_unlinked, other.born) < (own.is_unlinked, own.born) for other in choosing)
 
     def _why_no_place(self) -> str | None:
@@ -187,7 +193,8 @@ class Membership:
 
     def early_mean(self, numbers: list[float]) -> list[float]:
         """Return a mean before the job has begun. The lowest place computes it; later learners get the same result."""
-        network, means = self.network, list(self.network.status.means)
+        network = self.network
+        means = list(self.network.status.means)
         if sum(map(len, [*means, numbers])) > EARLY_NUMBERS:
             raise MachineError(f"before it has begun, an elastic job averages at most {EARLY_NUMBERS} numbers in all")
 
@@ -219,7 +226,8 @@ class Membership:
         """Return True when a state can be fetched, or False if this learner is to begin. step: of its checkpoint."""
         self._note_joined()
         self.network.announce(stage=Stage.READY, step=step, run_id=0)
-        earlier_size, since = self.lifecycle.earlier_size(), time.monotonic()
+        earlier_size = self.lifecycle.earlier_size()
+        since = time.monotonic()
 
         def why_wait() -> str | None:
             if self.network.training():
@@ -239,14 +247,16 @@ class Membership:
 
     def _why_too_few(self) -> str | None:
         expected = int(self.network.record.latest(records.MIN_LEARNERS) or self.options.min_learners)
-        least, there = max(expected, self.options.quorum), len(self._placed())
+        least = max(expected, self.options.quorum)
+        there = len(self._placed())
         return f"the job begins with {least} learners, and has {there}" if there < least else None
 
     def _parent(self) -> Peer | None:
         """Return the nearest learner above this one in a binary tree of the places, along which states spread."""
         with self.network.changed:
             peers = [peer for peer in self.network.peers.values() if peer.status.stage in (Stage.READY, Stage.TRAINING)]
-        by_place, place = {peer.status.place: peer for peer in peers}, self.place
+        by_place = {peer.status.place: peer for peer in peers}
+        place = self.place
         while place:
             place = (place - 1) // 2
             if place in by_place:
@@ -311,7 +321,8 @@ class Membership:
         so they begin a new run there, unless another learner has a later checkpoint. That run is never averaged with
         the old one. In any other case this learner exits.
         """
-        network, lifecycle = self.network, self.lifecycle
+        network = self.network
+        lifecycle = self.lifecycle
         with network.changed:
             own = network.status
             if own.has_good_weights or self.wait_for_donors() or lifecycle.has_first_finished():
@@ -392,7 +403,8 @@ class Membership:
         if not peers:
             return []
         peers = [peer for peer in peers if peer.status.step >= self._resumed()] or peers
-        median, parent = peers[len(peers) // 2], self._parent()
+        median = peers[len(peers) // 2]
+        parent = self._parent()
         best = parent if parent and parent in peers and parent.status.step == median.status.step else median
         # A straggler would answer late
         quick = [peer for peer in peers if peer is not best and 2 * peer.status.batch_speed > best.status.batch_speed]
@@ -434,7 +446,8 @@ class Membership:
         return self.network.status.stage == Stage.TRAINING and self.place in peer.status.waits_for
 
     def _ask(self, peers: list[Peer], request: dict[str, Any]) -> list[Message]:
-        number, network = next(self._request_numbers), self.network
+        number = next(self._request_numbers)
+        network = self.network
 
         def late() -> list[Peer]:  # a reply with another number is to a request that was given up
             return [peer for peer in peers if REPLY not in peer.inbox or peer.inbox[REPLY].header["number"] != number]

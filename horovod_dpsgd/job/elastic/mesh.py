@@ -56,7 +56,8 @@ class Discovery(ABC):
     def __init__(self, options: Options) -> None:
         if options.secret and options.encrypt and not ipaddress.ip_address(options.listen).is_loopback:
             tls.server()  # fail now, and not when another host connects
-        self.options, self.record = options, records.Record(os.environ.get("DPSGD_RECORD", ""))
+        self.options = options
+        self.record = records.Record(os.environ.get("DPSGD_RECORD", ""))
         for name in self.record.of_all(records.JOB_NAME).values():  # see `_may_take_name`
             self.options = replace(options, job=name)
         self.changed = threading.Condition()
@@ -106,7 +107,8 @@ class Discovery(ABC):
 
     def _listen_at(self, ip_address: str) -> None:
         """Open this learner's own port. Raises MachineError if that fails."""
-        options, rendezvous_port = self.options, self.options.meet[0].port
+        options = self.options
+        rendezvous_port = self.options.meet[0].port
         self._listener = listen(ip_address, [port for port in options.ports if port != rendezvous_port])
         self.options, port = replace(options, listen=ip_address), self._listener.getsockname()[1]
         public_port = options.published[options.ports.index(port)] if options.published else port
@@ -183,7 +185,8 @@ class Discovery(ABC):
         if greeting.get("wants") == "end":
             return handshake if greeting.get("run_id") == self.status.run_id else None
         with decoding("a greeting"):
-            client, called = _address(greeting["learners"][0]), _address(greeting["called"])
+            client = _address(greeting["learners"][0])
+            called = _address(greeting["called"])
         if greeting.get("wants") == "urgent":
             if (peer := self.peers.get(client)) and not peer.urgent:
                 await handshake.send({})
@@ -336,7 +339,8 @@ class Discovery(ABC):
 
     def _accept_greeting(self, greeting: dict[str, Any], link: Link, is_kept: bool) -> tuple[Peer | None, set[Address]]:
         """Return the sender of a greeting if the link is to be kept, and the learners that it lists."""
-        own, its = f"{self.options.job} {self._kind}", " ".join(field(greeting, key, str) for key in ("job", "kind"))
+        own = f"{self.options.job} {self._kind}"
+        its = " ".join(field(greeting, key, str) for key in ("job", "kind"))
         if its != own:
             raise Refused(f"its job is {its!r:.200}, and this one is {own!r}. Use the same --job and --places")
         with decoding("a greeting"):

@@ -11,8 +11,11 @@ from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
 
 log = logging.getLogger(__name__)
 
-LONELY_SECONDS, LONELY_BATCHES = 30.0, 20  # without an average, after which a learner warns
-SHOWN_AFTER, SHOWN_BYTES = 3.0, 50_000  # the seconds and the size from which a transfer shows its progress
+# without an average, after which a learner warns
+LONELY_SECONDS = 30.0
+LONELY_BATCHES = 20
+SHOWN_AFTER = 3.0  # the seconds from which a transfer shows its progress
+SHOWN_BYTES = 50_000  # the size from which it does
 
 
 class TrainingMonitor:
@@ -22,17 +25,21 @@ class TrainingMonitor:
     """
 
     def __init__(self) -> None:
-        self.local_steps, self._has_warned = 1, False
+        self.local_steps = 1
+        self._has_warned = False
         self._seen: deque[tuple[float, int, int]] = deque(maxlen=20)  # the time, step and batches at the latest changes
         self._averaged_at: float | None = None
         self._lonely_since: tuple[float, int] | None = None  # the time and the batches
 
     def note_average(self) -> None:
-        self._averaged_at, self._lonely_since = time.monotonic(), None
+        self._averaged_at = time.monotonic()
+        self._lonely_since = None
 
     def measure(self, status: Status, has_partners: bool) -> dict[str, Any]:
         """Return the fields of the status for this heartbeat."""
-        now, step, seen = time.monotonic(), status.step, self._seen
+        now = time.monotonic()
+        step = status.step
+        seen = self._seen
         counts = status.batches[1:]  # only an asynchronous job has them
         batches = counts[status.place or 0] if counts else step
         if status.stage != Stage.TRAINING:  # its step is about to jump
@@ -62,15 +69,19 @@ class ProgressOfOthers:
     """
 
     def __init__(self) -> None:
-        self._batches, self._began_at, self._changed_at = 0, 0.0, 0.0
+        self._batches = 0
+        self._began_at = 0.0
+        self._changed_at = 0.0
 
     def measure(self, others: Iterable[Status], longest_pause: float) -> float:
         """Return the seconds, or 0 if they are pausing. Call it with every heartbeat."""
-        now, batches = time.monotonic(), max((sum(status.batches[1:]) for status in others), default=0)
+        now = time.monotonic()
+        batches = max((sum(status.batches[1:]) for status in others), default=0)
         if now - self._changed_at > longest_pause:
             self._began_at = now
         if batches != self._batches:
-            self._batches, self._changed_at = batches, now
+            self._batches = batches
+            self._changed_at = now
         return max(0.0, self._changed_at - self._began_at)
 
 
@@ -78,8 +89,11 @@ class DownloadMonitor:
     """Shows the progress of a long transfer from `peers`. expected: its bytes, if it has several messages."""
 
     def __init__(self, what: str, peers: Iterable[Peer], expected: float) -> None:
-        self._what, self._expected, self._before = what, expected, {peer.link: peer.link.received for peer in peers}
-        self._start, self._next_log = time.monotonic(), SHOWN_AFTER
+        self._what = what
+        self._expected = expected
+        self._before = {peer.link: peer.link.received for peer in peers}
+        self._start = time.monotonic()
+        self._next_log = SHOWN_AFTER
 
     def measure(self, place: int | None) -> str | None:
         """Return the progress in words, and log it now and then. None if there is nothing to show yet."""

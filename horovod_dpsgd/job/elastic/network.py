@@ -57,12 +57,16 @@ class Network(Discovery):
     def __init__(self, options: Options) -> None:
         super().__init__(options)
         self.has_reunited = self.was_suspended = False
-        self.saving_what, self.parted_at = "", 0
-        self._awake_at, self.suspended_at = time.clock_gettime(time.CLOCK_BOOTTIME), -math.inf
+        self.saving_what = ""
+        self.parted_at = 0
+        self._awake_at = time.clock_gettime(time.CLOCK_BOOTTIME)
+        self.suspended_at = -math.inf
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
-        self.stall_timeout, self.events = 0.0, EventLog(options.job)
-        self.next_run_id, self.tolerances = 0, Tolerances()
+        self.stall_timeout = 0.0
+        self.events = EventLog(options.job)
+        self.next_run_id = 0
+        self.tolerances = Tolerances()
         self._others_progress = ProgressOfOthers()
         self._failure: BaseException | None = None
         self._last_active = time.monotonic()
@@ -119,7 +123,8 @@ class Network(Discovery):
     def note_awake(self) -> None:
         with self.changed:
             self._raise_failure()
-            before, self._awake_at = self._awake_at, time.clock_gettime(time.CLOCK_BOOTTIME)  # it counts hibernation
+            before = self._awake_at
+            self._awake_at = time.clock_gettime(time.CLOCK_BOOTTIME)  # it counts hibernation
             if self._awake_at - before > self.options.silence - (1 + self._heartbeat_period()) * HEARTBEAT:
                 self.was_suspended, self.suspended_at = True, self.status.step
 
@@ -146,7 +151,8 @@ class Network(Discovery):
 
         late: returns the learners that are waited for, which `horovod-dpsgd status` shows.
         """
-        start, next_warning = time.monotonic(), FIRST_WARNING
+        start = time.monotonic()
+        next_warning = FIRST_WARNING
         with self.changed:
             self._late = late
             while not done():
@@ -164,11 +170,13 @@ class Network(Discovery):
     @contextmanager
     def busy(self) -> Iterator[None]:
         """Inside the block this learner may keep others waiting for any time."""
-        limit, self.stall_timeout = self.stall_timeout, 0.0
+        limit = self.stall_timeout
+        self.stall_timeout = 0.0
         try:
             yield
         finally:
-            self._last_active, self.stall_timeout = time.monotonic(), limit
+            self._last_active = time.monotonic()
+            self.stall_timeout = limit
 
     @contextmanager
     def saving(self, is_final: bool = False) -> Iterator[None]:
@@ -332,20 +340,25 @@ class Network(Discovery):
 
     def _end_if_hung(self) -> None:
         """End this process if its script hangs. Its heartbeats would keep the others waiting forever."""
-        own, others = self.status, [peer.status for peer in self.training().values()]
+        own = self.status
+        others = [peer.status for peer in self.training().values()]
         trained = self._others_progress.measure(others, longest_pause=self.stall_timeout / 2)
         idle = time.monotonic() - self._last_active
         if not 0 < self.stall_timeout < idle:
             return
         waited = max((status.waited for status in [*others, *self._finished_ahead()]), default=0.0)
         if own.stage == Stage.JOINING and own.outcome == JobOutcome.SUCCEEDED:
-            reason, status = "the job has ended during its first batch", 0
+            reason = "the job has ended during its first batch"
+            status = 0
         elif own.stage == Stage.JOINING and idle > WARM_UP * self.stall_timeout:
-            reason, status = f"its first batch has taken {idle:.0f} s", 1
+            reason = f"its first batch has taken {idle:.0f} s"
+            status = 1
         elif own.stage == Stage.TRAINING and waited > self.stall_timeout:
-            reason, status = f"others have waited {waited:.0f} s for it", 1
+            reason = f"others have waited {waited:.0f} s for it"
+            status = 1
         elif own.stage == Stage.TRAINING and trained > self.stall_timeout:
-            reason, status = f"others have trained {idle:.0f} s without it", 1
+            reason = f"others have trained {idle:.0f} s without it"
+            status = 1
         else:
             return
         log.error("learner %d ends: %s (stall_timeout)", own.place, reason, extra={"event": "hung"})
@@ -426,7 +439,8 @@ class Network(Discovery):
                 self.release(peer, tag)
                 peer.inbox[tag] = message
             else:
-                trained, before = peer.trains, peer.status
+                trained = peer.trains
+                before = peer.status
                 peer.hear(message.header, is_urgent)
                 if peer.status == before:  # the second copy, which need not wake anybody
                     return

@@ -78,17 +78,20 @@ class Options:
     @classmethod
     def from_environment(cls) -> Options:
         """Raises UserError for a variable that is missing or wrong."""
-        meet, places = _read("MEET", addresses), _read("PLACES", count)
+        meet = _read("MEET", addresses)
+        places = _read("PLACES", count)
         if meet is None or places is None:
             raise UserError("an elastic learner needs DPSGD_MEET, as HOST:PORT, and DPSGD_PLACES, a number of learners")
-        place, least = _read("PLACE", count_from_zero), _read("MIN_LEARNERS", count, places)
+        place = _read("PLACE", count_from_zero)
+        least = _read("MIN_LEARNERS", count, places)
         if place is not None and place >= places:
             raise UserError(f"DPSGD_PLACE is {place}, but the places are 0 to {places - 1}")
         quorum = _read("QUORUM", count, 1)
         for name, wanted in (("MIN_LEARNERS", least), ("QUORUM", quorum)):
             if wanted > places:
                 raise UserError(f"DPSGD_{name} is {wanted}, but there are only {places} places")
-        listen, last_address = _read("LISTEN", host), _read("LAST_ADDRESS", host)
+        listen = _read("LISTEN", host)
+        last_address = _read("LAST_ADDRESS", host)
         if last_address and not is_own(last_address):
             last_address = None
         own_ports = _read("PORTS", ports, ANY_PORT)

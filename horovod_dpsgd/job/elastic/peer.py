@@ -143,7 +143,8 @@ class Outbox:
     """Sends messages over one connection, in the order in which they were posted."""
 
     def __init__(self, link: Link, changed: threading.Condition, fail: Callable[[BaseException], None]) -> None:
-        self.link, self._changed = link, changed
+        self.link = link
+        self._changed = changed
         self.posted = self.sent = 0
         self.status: Status | None = None  # the last one that was posted
         self._queue: asyncio.Queue[Message | None] = asyncio.Queue()
@@ -178,12 +179,16 @@ class Peer:
     """
 
     def __init__(self, address: Address, outbox: Outbox, status: Status, changed: threading.Condition) -> None:
-        self.address, self.link, self.status = address, outbox.link, status
+        self.address = address
+        self.link = outbox.link
+        self.status = status
         self.urgent: Outbox | None = None
         self.inbox: dict[tuple[Any, ...], Message] = {}
         self.last_posted: dict[Any, tuple[Any, ...]] = {}
-        self.is_lost, self.tables_sent_at = False, 0.0
-        self._outbox, self._changed = outbox, changed
+        self.is_lost = False
+        self.tables_sent_at = 0.0
+        self._outbox = outbox
+        self._changed = changed
         self._sent_serial = self._received_serial = 0  # of the newest status in each direction
         self._heard: dict[bool, Status] = {}  # the last status of each connection, by whether it is the urgent one
 
@@ -238,7 +243,8 @@ class Peer:
         is_newer = is_same_stage and serial > self._received_serial
         begins_stage = not is_same_stage and not is_urgent
         if is_newer or begins_stage:
-            self.status, self._received_serial = status, serial
+            self.status = status
+            self._received_serial = serial
         self.status = self.status._replace(sent=sent)
 
     async def close(self) -> None:

@@ -15,7 +15,9 @@ from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.elastic.timeouts import ALLOWANCE, FAST_ALLOWANCE
 
-PROBE, ECHO = "probe", "echo"  # tags
+# Tags
+PROBE = "probe"
+ECHO = "echo"
 SMALL = 2**16  # bytes, which are not worth a probe
 FRACTIONS = (1 / 256, 1 / 64, 1 / 32, 1 / 16)  # of the transfer. Probes grow, so that none blocks a slow link for long
 MAX_BYTES = 2**27
@@ -25,7 +27,8 @@ class Probes:
     """Times downloads from other learners. Their network's thread answers, so their training is not involved."""
 
     def __init__(self, network: Network) -> None:
-        self._network, self._numbers = network, itertools.count()
+        self._network = network
+        self._numbers = itertools.count()
         self._awaited: dict[Peer, int] = {}  # the number of each one's probe
         self._fast: set[Peer] = set()  # those whose links have been found to `outrun_codes`
         network.handlers[PROBE], network.handlers[ECHO] = self._answer, self._receive

@@ -101,8 +101,12 @@ class Ranks:
     """
 
     def __init__(self, group: Learners) -> None:
-        self.group, self.rank, self.size, self.is_leader = group, group.rank, group.size, group.rank == 0
-        self._pipes, self.background = Pipes(group), Pipes(group)
+        self.group = group
+        self.rank = group.rank
+        self.size = group.size
+        self.is_leader = group.rank == 0
+        self._pipes = Pipes(group)
+        self.background = Pipes(group)
         self.stall_timeout = group.stall_timeout
 
     def scatter(self, work: Callable[[list[Any]], Sequence[Result]], report: Any = None) -> Result:
@@ -112,7 +116,8 @@ class Ranks:
         """
         if self.size == 1:
             return work([report])[0]
-        call, group = self.group.whereabouts.call_or("a call of horovod_dpsgd"), self.group.group
+        call = self.group.whereabouts.call_or("a call of horovod_dpsgd")
+        group = self.group.group
         if not self.is_leader:
             connected(group, self._pipes.send, [(call, report)])
             ((result, error),) = connected(group, self._pipes.receive)

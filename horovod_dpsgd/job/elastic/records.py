@@ -16,13 +16,18 @@ FILE_VARIABLE = "DPSGD_RECORDS"  # gives a launcher the file of the agent that h
 RECORD = re.compile(r"(/proc/\d+/fd/\d+)/([0-9a-f]{32})")
 
 # The keys that a learner sets
-FOUND_JOB, HAS_STATE, HAS_TRAINED, FINISHED = "found-job", "has-state", "has-trained", "finished"
-JOB_NAME, JOB_FAILED = "job-name", "job-failed"
+FOUND_JOB = "found-job"
+HAS_STATE = "has-state"
+HAS_TRAINED = "has-trained"
+FINISHED = "finished"
+JOB_NAME = "job-name"
+JOB_FAILED = "job-failed"
 WRITER_ERROR = "writer-error"  # see `Status`
 JOB_SIZE = "job-size"  # only if the job has other launchers, and so can end without this one's knowing
 REMOTE_LEARNERS = "remote-learners"  # the addresses and run IDs of a few learners of those launchers, as JSON
 # The keys that the launcher sets
-EXIT_STATUS, JOB_ENDED = "exit-status", "job-ended"
+EXIT_STATUS = "exit-status"
+JOB_ENDED = "job-ended"
 MIN_LEARNERS = "min-learners"  # with -H it replaces the option, and follows the hosts that can be reached
 
 

@@ -31,8 +31,11 @@ class SharedMemoryGroup(Group):
 
     def __init__(self, ranks: Learners) -> None:
         self._group = group = ranks.group
-        self.rank, self.size = group.rank, group.size
-        self.name, self.host, self.node = group.name, group.host, group.node
+        self.rank = group.rank
+        self.size = group.size
+        self.name = group.name
+        self.host = group.host
+        self.node = group.node
         with open(memory_files.create("horovod_dpsgd"), "rb") as own:
             with open(ranks.broadcast(memory_files.path_of(own.fileno())), "r+b") as leaders:
                 os.ftruncate(leaders.fileno(), self.size * SLOT_BYTES)
@@ -50,7 +53,9 @@ class SharedMemoryGroup(Group):
 
     def _reduce(self, values: np.ndarray, sources: Sequence[int], combine: np.ufunc) -> Iterator[bool]:
         """Overwrite `values` with the combination of those of the ranks `sources`. Yields False while it waits."""
-        flat, length, pipes = values.reshape(-1), SLOT_BYTES // values.itemsize, self._pipes
+        flat = values.reshape(-1)
+        length = SLOT_BYTES // values.itemsize
+        pipes = self._pipes
         for start in range(0, len(flat), length):
             piece = flat[start : start + length]
             slots = self._slots.view(piece.dtype)[:, : len(piece)]

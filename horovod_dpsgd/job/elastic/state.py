@@ -77,7 +77,8 @@ def _value_of(outline: Any, rest: list[Tensor]) -> Any:
     if name == "wrapper":
         return put_together(*_value_of(content, rest))
     if name == "tensor":
-        dtype, shape = DTYPES[content[0]], torch.Size(content[1])
+        dtype = DTYPES[content[0]]
+        shape = torch.Size(content[1])
         size = math.prod(shape) * dtype.itemsize
         part, rest[0] = rest[0].split([size, len(rest[0]) - size])
         return part.clone().view(dtype).view(shape)

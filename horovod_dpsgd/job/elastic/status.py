@@ -52,7 +52,8 @@ def describe(report: dict[str, Any]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
     if checkpoint := report["checkpoint"]:
-        age, host = time.time() - checkpoint["time"], checkpoint.get("host")
+        age = time.time() - checkpoint["time"]
+        host = checkpoint.get("host")
         checkpoint = f"{checkpoint['path']}, step {checkpoint['step']}, {age:.0f} s ago, on {host}"
     empty = ", ".join(f"place {place}" for place in report["empty_places"]) or "none"
     lines += [f"empty places: {empty}", f"last checkpoint: {_cell(checkpoint)}"]

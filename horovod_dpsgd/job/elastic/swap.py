@@ -19,14 +19,19 @@ from horovod_dpsgd.job.elastic.peer import Peer, Stage
 
 log = logging.getLogger(__name__)
 
-WEIGHTS, MEAN = "weights", "mean"  # the kinds of swaps. The index of weights is [step]; for that of means see `mean`
+# The kinds of swaps. The index of weights is [step]; for that of means see `mean`
+WEIGHTS = "weights"
+MEAN = "mean"
 
 
 class Round:
     """Starts to send each of `messages` to the learner at that place, if it trains."""
 
     def __init__(self, network: Network, kind: str, index: list[int], messages: Mapping[int, Message]) -> None:
-        self._network, self._kind, self._index, self._tag = network, kind, index, (kind, *index)
+        self._network = network
+        self._kind = kind
+        self._index = index
+        self._tag = (kind, *index)
         with network.changed:
             takes_part = network.status.stage == Stage.TRAINING and index > network.status.sent[kind]
             there = network.training() if takes_part else {}

@@ -13,7 +13,9 @@ from horovod_dpsgd.terminal.installed import require
 def client() -> ssl.SSLContext:
     """It accepts any certificate whose key the server has. The caller must compare it with the one that it expects."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version, context.check_hostname, context.verify_mode = ssl.TLSVersion.TLSv1_3, False, ssl.CERT_NONE
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 
@@ -25,12 +27,15 @@ def server() -> tuple[ssl.SSLContext, bytes]:
     from cryptography.hazmat.primitives.asymmetric import ec
     from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, Encoding, PrivateFormat
 
-    key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=horovod_dpsgd")
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name.from_rfc4514_string("CN=horovod_dpsgd")
     builder = x509.CertificateBuilder().subject_name(name).issuer_name(name).public_key(key.public_key())
     builder = builder.serial_number(1).not_valid_before(datetime(2000, 1, 1)).not_valid_after(datetime(9999, 1, 1))
-    certificate, password = builder.sign(key, hashes.SHA256()), secrets.token_hex().encode()
+    certificate = builder.sign(key, hashes.SHA256())
+    password = secrets.token_hex().encode()
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_3, 0
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.num_tickets = 0
     with open(memory_files.create("key"), "wb", buffering=0) as file:  # `ssl` needs a file, but the disk may be full
         file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password)))
         file.write(certificate.public_bytes(Encoding.PEM))

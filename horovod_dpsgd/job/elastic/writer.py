@@ -107,7 +107,8 @@ class WriterRole:
 
     def decide(self, may_write: bool = True) -> bool:
         """Apply the rule to the last step or mean, and the learners that are linked now. Returns the own role."""
-        network, places = self._network, {member.place for member in self._members}
+        network = self._network
+        places = {member.place for member in self._members}
         with network.changed:
             linked = [peer.status for peer in network.peers.values() if peer.status.born in self._partners]
         absent = [Candidate.of(each) for each in linked if each.place not in places and each.stage >= Stage.TRAINING]

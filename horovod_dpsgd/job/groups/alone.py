@@ -21,7 +21,11 @@ class NoMail(Mailbox):
 
 
 class Alone(Group):
-    name, rank, size, node, has_ended = "none: one learner", 0, 1, 0, False
+    name = "none: one learner"
+    rank = 0
+    size = 1
+    node = 0
+    has_ended = False
 
     def __init__(self) -> None:
         self.host = socket.gethostname()

@@ -90,9 +90,11 @@ class MPIGroup(Group):
     def __init__(self, world: MPI.Intracomm, local: MPI.Intracomm) -> None:
         from mpi4py import MPI
 
-        self.world, self.local = world, local
+        self.world = world
+        self.local = local
         self.name = MPI.Get_library_version().split("\n")[0].split(",")[0].strip("\0 ")
-        self.rank, self.size = world.rank, world.size
+        self.rank = world.rank
+        self.size = world.size
         self.host = MPI.Get_processor_name()
         self.node = local.bcast(world.rank, root=0)
 

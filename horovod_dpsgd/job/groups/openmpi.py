@@ -16,12 +16,14 @@ from contextlib import contextmanager
 from horovod_dpsgd.system import interfaces, mpirun_route, network, processes
 
 PREFIX = "OMPI_MCA_"
-LATENCY, FRAGMENT_SIZE = "btl_tcp_latency", "btl_tcp_max_send_size"
+LATENCY = "btl_tcp_latency"
+FRAGMENT_SIZE = "btl_tcp_max_send_size"
 DEFAULT_LATENCY = 100
 KIND_LATENCY = 100  # between two kinds of interface: more than any difference of speed adds
 MUCH_SLOWER = 4  # times. Messages lose at most a fifth of their bandwidth without such an interface
 # Each fragment of a Put is acknowledged, which costs much CPU time with the default of 128 kB
-FRAGMENT_BYTES, HEADER_BYTES = 2**20, 1024
+FRAGMENT_BYTES = 2**20
+HEADER_BYTES = 1024
 
 _latencies: list[int] = []  # of the interfaces that Open MPI uses, in a job of several hosts
 
@@ -52,7 +54,8 @@ def _exclude_unreachable_cards(found: Mapping[str, interfaces.Interface]) -> Non
     """
     vpn = mpirun_route.only_interface()
     if vpn and found[vpn].kind is not interfaces.Kind.PHYSICAL and PREFIX + "btl_tcp_if_include" not in os.environ:
-        limit, variable = (network.reported_speed(vpn) or 0) / MUCH_SLOWER, PREFIX + "btl_tcp_if_exclude"
+        limit = (network.reported_speed(vpn) or 0) / MUCH_SLOWER
+        variable = PREFIX + "btl_tcp_if_exclude"
         if cards := [name for name, (_, speed) in found.items() if speed and speed <= limit]:
             os.environ[variable] = ",".join([os.environ.get(variable, "127.0.0.1/8"), *cards])
 
@@ -106,7 +109,8 @@ def _tools() -> Iterator[ctypes.CDLL]:
 @contextmanager
 def _handle(mpi: ctypes.CDLL, name: str) -> Iterator[ctypes.c_void_p]:
     """Yield the handle of a variable, which is null if there is none of this name."""
-    index, handle = ctypes.c_int(), ctypes.c_void_p()
+    index = ctypes.c_int()
+    handle = ctypes.c_void_p()
     if mpi.MPI_T_cvar_get_index(name.encode(), ctypes.byref(index)) == 0:
         mpi.MPI_T_cvar_handle_alloc(index, None, ctypes.byref(handle), ctypes.byref(ctypes.c_int()))
     yield handle

@@ -44,7 +44,8 @@ class StoreMailbox(Mailbox):
     """Messages in the store, numbered by receiver. Announcements are written once, under the sender's rank."""
 
     def __init__(self, store: distributed.Store, rank: int, size: int) -> None:
-        self._store, self._rank = store, rank
+        self._store = store
+        self._rank = rank
         self._received = self._count = 0
         self._next_poll = 0.0
         self._announced: deque[tuple[int, Any]] = deque(maxlen=MAX_ANNOUNCEMENTS)  # with their numbers
@@ -82,7 +83,8 @@ class StoreMailbox(Mailbox):
         self._store.add("count", count)
 
     def _poll(self) -> None:
-        before, self._count = self._count, self._store.add("count", 0)  # every step pays for this round trip
+        before = self._count
+        self._count = self._store.add("count", 0)  # every step pays for this round trip
         if before // ANNOUNCED != self._count // ANNOUNCED:
             self._read_announcements()
         while before != self._count and self._store.check([key := f"{self._rank}/{self._received + 1}"]):
@@ -115,10 +117,13 @@ class TorchGroup(Group):
         notices: distributed.Store | None = None,
         peers: int = 0,
     ) -> None:
-        self.rank, self.size, self.device = rank, size, device
+        self.rank = rank
+        self.size = size
+        self.device = device
         self.messages = process_groups.backend(distributed.PrefixStore("addresses", store), rank, size, device, peers)
         self.numbers = count()
-        self._store, self.notices = store, notices or store
+        self._store = store
+        self.notices = notices or store
         self._default = distributed.group.WORLD
         self.name = f"torch.distributed {torch.__version__}"
         self.host = socket.gethostname()
@@ -233,7 +238,9 @@ def everyone() -> TorchGroup:
     Raises StallError if some do not come.
     """
     if distributed.is_initialized():
-        store, rank, size = process_groups.default_store(), distributed.get_rank(), distributed.get_world_size()
+        store = process_groups.default_store()
+        rank = distributed.get_rank()
+        size = distributed.get_world_size()
     else:
         store, rank, size = next(distributed.rendezvous("env://"))
     store = distributed.PrefixStore("horovod_dpsgd", store)

@@ -59,8 +59,12 @@ class Checkpoint:
             raise ValueError(f"keep is a number of checkpoints, or 0 for all, not {keep!r}")
         if minutes != "auto" and not (isinstance(minutes, int | float) and minutes >= 0):
             raise ValueError(f'minutes is a number, 0 or more, or "auto", not {minutes!r}')
-        self._run, self._every, self._keep, self._minutes = run, every, keep, minutes
-        self._learners, self._signals = run.everyone.patient(), DeferredSignals()
+        self._run = run
+        self._every = every
+        self._keep = keep
+        self._minutes = minutes
+        self._learners = run.everyone.patient()
+        self._signals = DeferredSignals()
         self._path = folder.expanduser().absolute()
         self._writer: threading.Thread | None = None
         self._state: dict[str, Any] | None = None  # from `_take_snapshot`, until it is written
@@ -77,7 +81,8 @@ class Checkpoint:
         run = self._run
         run.on_step = None
         with self._learners.inside("checkpointing()"):
-            is_resumed, first_step = self._resume(), run.step
+            is_resumed = self._resume()
+            first_step = run.step
         run.stop_at((first_step // self._every + 1) * self._every)
         self._at_start = survey(self._trained_tensors())  # infinities that belong to the model, as in a mask
         with self._signals.listening(), run.requests(self._signals) as self._asked:
@@ -115,7 +120,8 @@ class Checkpoint:
 
     def _resume(self) -> bool:
         """Return whether a checkpoint was loaded. Collective."""
-        run, learners = self._run, self._learners
+        run = self._run
+        learners = self._learners
         is_elastic = isinstance(learners, ElasticLearners)
         job = cast(ElasticLearners, learners).leader.options.job if is_elastic else learners.broadcast(uuid.uuid4().hex)
         self._folder = CheckpointFolder(self._path, job, run.replica.counterparts.rank, run.min_learners, self._keep)
@@ -133,7 +139,8 @@ class Checkpoint:
     def _check_registered(self) -> None:
         """Raise now what would otherwise end the run at its first save, or load a state into the wrong object."""
         pack(self._run.registered_states())
-        own, saved = self._registered_classes(), self._saved_classes
+        own = self._registered_classes()
+        saved = self._saved_classes
         # A class that only one side has may have been renamed
         if any(mine != its and (mine in saved or its in own) for mine, its in zip(own, saved, strict=False)):
             raise DataError(f"register_state() was given {own}, but the checkpoint has {saved}: keep the order")
@@ -145,7 +152,8 @@ class Checkpoint:
         if self._left_to_other and self._run.is_first:  # the other one may have died in writing
             self._signals.wants_save |= not self._folder.has_checkpoint(self._left_to_other)
             self._left_to_other = 0
-        run, is_periodic = self._run, step // self._every > last // self._every
+        run = self._run
+        is_periodic = step // self._every > last // self._every
         self._is_temporary = False
         if has_saved := run.is_local_save_due(self._signals):
             self._save_locally()
@@ -191,7 +199,8 @@ class Checkpoint:
 
     def _save(self, in_background: bool = False) -> bool | None:
         """Save the mean, and return what `write_once` does. A failure in the background is not known. Collective."""
-        run, learners = self._run, self._learners
+        run = self._run
+        learners = self._learners
 
         def write() -> bool:
             if self._is_finite:
@@ -229,7 +238,9 @@ class Checkpoint:
         return self._state is not None
 
     def _start_writing(self, save: Save, in_background: bool) -> bool:
-        state, self._state, self._left_to_other = self._state, None, 0
+        state = self._state
+        self._state = None
+        self._left_to_other = 0
         if not (state and self._is_finite):
             return self._fail(self._run.step, "the model is not finite")
         write = partial(self._write, save, self._labelled(state), self._run.progress.batches)
@@ -266,7 +277,8 @@ class Checkpoint:
         return False
 
     def _trained_tensors(self) -> list[torch.Tensor]:
-        algorithm, registered = self._run.algorithm, nn.ModuleList(self._modules())
+        algorithm = self._run.algorithm
+        registered = nn.ModuleList(self._modules())
         return [*algorithm.exchanged(), *algorithm.model.buffers(), *registered.parameters()]
 
     def _modules(self) -> list[nn.Module]:

@@ -47,7 +47,10 @@ class CheckpointFolder:
     """
 
     def __init__(self, path: Path, job: str, learner: int = 0, min_learners: int = 1, keep: int = 2) -> None:
-        self.path, self._job, self._learner, self._min_learners = path, job, learner, min_learners
+        self.path = path
+        self._job = job
+        self._learner = learner
+        self._min_learners = min_learners
         self._keep = keep
         self._at_start: set[Path] = set()
         self._is_temporary = cache(_is_temporary)  # with keep=0 there may be thousands of files
@@ -125,7 +128,8 @@ class CheckpointFolder:
 
     def save_local(self, state: dict[str, Any], batches: int) -> Path:
         """Write this learner's own state, and return its file. Raises CheckpointError or OSError."""
-        files, prefix = self._files(local_files.NAME), f"learner-{self._learner}-"
+        files = self._files(local_files.NAME)
+        prefix = f"learner-{self._learner}-"
         if foreign := [path for path in files if self._is_of_another_run(path)]:
             raise CheckpointError(f"another run has saved {foreign[0]} meanwhile: give each run a folder of its own")
         older = [path for path, count in files.items() if count < batches and path.name.startswith(prefix)]

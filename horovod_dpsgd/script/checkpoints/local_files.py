@@ -59,7 +59,8 @@ def to_resume_from(files: list[Path], own: Path | None, min_learners: int) -> li
 def load_mean(paths: Sequence[Path]) -> Any:
     """Return the contents of the first file, with the mean of all files' weights and BatchNorm statistics."""
     state = torch.load(paths[0], map_location="cpu", weights_only=True)
-    weights, others = _weights(state), [_weights(peek(path)) for path in paths[1:]]
+    weights = _weights(state)
+    others = [_weights(peek(path)) for path in paths[1:]]
     for name in {t.data_ptr(): name for name, t in weights.items()}.values() if others else ():  # tied ones once
         total = weights[name].to(torch.float64, copy=True)
         for other in others:

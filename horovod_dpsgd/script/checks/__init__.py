@@ -47,7 +47,8 @@ class AfterFirstStep(StepObserver):
     """Calls `check` once, when the parameters have had gradients and an elastic learner has joined its job."""
 
     def __init__(self, check: Callable[[], None]) -> None:
-        self._check, self._is_due = check, True
+        self._check = check
+        self._is_due = True
 
     def end_step(self) -> None:
         if self._is_due:

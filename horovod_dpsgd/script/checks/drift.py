@@ -17,7 +17,8 @@ from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import listed, log
 
-EVERY, LATER = 32, 256  # steps between two samples: at first, and from step LATER on
+EVERY = 32  # steps between two samples, at first
+LATER = 256  # steps between two samples, from step LATER on
 READ_EVERY = 4  # steps between two reads of the mailbox, which under torchrun take a round trip
 KEPT = 4  # samples of the first learner. The other one may be that far behind
 MESSAGE = {"step": int, "pairs": list[dict[str, list[float]]]}
@@ -34,7 +35,9 @@ class DriftCheck(StepObserver):
     """
 
     def __init__(self, algorithm: Decentralized, exchanged: Callable[[], Iterable[Tensor]], is_enabled: bool) -> None:
-        self._algorithm, self._exchanged, self._learners = algorithm, exchanged, algorithm.counterparts
+        self._algorithm = algorithm
+        self._exchanged = exchanged
+        self._learners = algorithm.counterparts
         self._mailbox = self._learners.mailbox("drift", MESSAGE)
         self._is_enabled = is_enabled and self._learners.size > 1 and algorithm.replica.rank == 0
         self._due = 0  # the step of the last sample. An asynchronous learner may have jumped over it
@@ -60,10 +63,13 @@ class DriftCheck(StepObserver):
             self._compare(self._taken.get(step, {}), self._arrived.pop(step))
 
     def _take_sample(self) -> None:
-        model, rank, training = self._algorithm.model, self._learners.rank, self._learners.training()
+        model = self._algorithm.model
+        rank = self._learners.rank
+        training = self._learners.training()
         if len(training) < 2 or rank not in (training[0], training[-1]):
             return
-        known, named = set(map(id, self._exchanged())), dict(model.named_parameters())
+        known = set(map(id, self._exchanged()))
+        named = dict(model.named_parameters())
         own = known | ddp.ignored(model)
         others = [name for name, p in named.items() if id(p) not in own]
         if not others:
@@ -84,7 +90,8 @@ class DriftCheck(StepObserver):
 
     def _compare(self, own: dict[str, Tensor], pairs: list[dict[str, list[float]]]) -> None:
         """pairs: the sender's samples of an unexchanged tensor and, if there is one, of the most similar exchanged."""
-        named, drifting = dict(self._algorithm.model.named_parameters()), []
+        named = dict(self._algorithm.model.named_parameters())
+        drifting = []
         sizes = {name: len(sample) for name, sample in own.items() if name in named}
         for pair in (pair for pair in pairs if pair and all(sizes.get(k) == len(pair[k]) for k in pair)):
             name = next(iter(pair))

@@ -33,11 +33,13 @@ class ErasedAverageCheck(StepObserver):
     """
 
     def __init__(self, algorithm: Decentralized, refuse: Callable[[str], None]) -> None:
-        self._algorithm, self._refuse = algorithm, refuse
+        self._algorithm = algorithm
+        self._refuse = refuse
 
     def note_new_exchange(self) -> None:
         algorithm = self._algorithm
-        self._sample, self._seen = Sample(algorithm.parameters.parameters), 0
+        self._sample = Sample(algorithm.parameters.parameters)
+        self._seen = 0
         self._unmixed: Tensor | None = None  # the sample before the last average
         self._left: Tensor | None = None  # the sample as the update after that average has left it
         # Trial steps cannot judge master weights: they overwrite the model's, but are averaged themselves
@@ -50,7 +52,8 @@ class ErasedAverageCheck(StepObserver):
 
     def before_average(self) -> None:
         algorithm = self._algorithm
-        exchange, every = algorithm.topology.exchange(algorithm.step), EVERY[algorithm.parameters.device.type == "cpu"]
+        exchange = algorithm.topology.exchange(algorithm.step)
+        every = EVERY[algorithm.parameters.device.type == "cpu"]
         if exchange is not None and (self._seen or exchange % every == every - 1) and self._suspects.any():
             has_partners = algorithm.topology.partners(algorithm.step, algorithm.counterparts.rank)
             self._unmixed = self._sample.read() if has_partners else None
@@ -62,7 +65,8 @@ class ErasedAverageCheck(StepObserver):
     def after_update(self) -> None:
         if self._unmixed is not None:
             self._left = self._sample.read()
-            self._rest, self._unmixed = self._left - self._unmixed, None
+            self._rest = self._left - self._unmixed
+            self._unmixed = None
 
     def begin_step(self) -> None:
         """See whether the update, or the script since then, has left less than half of the last average's change."""
@@ -71,7 +75,8 @@ class ErasedAverageCheck(StepObserver):
         changes = torch.stack([self._rest, self._sample.read() - self._left + self._shift, self._shift]).cpu()
         (*rests, shifts), moved = self._sample.norms(changes), self._sample.norms(changes[2].sign())
         self._suspects = self._suspects & (torch.stack(rests) < shifts / 2) & (moved.square().round() >= MIN_MOVED)
-        self._left, self._seen = None, self._seen + 1
+        self._left = None
+        self._seen = self._seen + 1
         names = [list(compress(self._algorithm.parameters.names, row)) for row in self._suspects.tolist()]
         if self._may_refuse and names[0]:
             optimizer = self._algorithm.replica.script_optimizer
@@ -85,4 +90,5 @@ class ErasedAverageCheck(StepObserver):
             for warning, undone in compress(zip(WARNINGS, names, strict=True), names):
                 log.warning(warning, listed(undone))
         if self._seen == IN_A_ROW or not any(names):
-            self._seen, self._suspects = 0, self._watched
+            self._seen = 0
+            self._suspects = self._watched

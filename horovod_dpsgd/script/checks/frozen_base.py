@@ -74,5 +74,6 @@ def _removed(parameters: Mapping[str, Tensor], model: nn.Module) -> list[str]:
 
 
 def _has_changed(tensor: Tensor, before: Tensor) -> bool:
-    tolerance, before = max(MIN_CHANGE, torch.finfo(before.dtype).eps), before.float()
+    tolerance = max(MIN_CHANGE, torch.finfo(before.dtype).eps)
+    before = before.float()
     return bool((samples.view(tensor).to(before) - before).norm() > tolerance * before.norm())

@@ -24,7 +24,8 @@ class ModelUsage:
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, before_training: Callable[[bool], None]) -> None:
-        self.outermost, self._before_training = model, before_training
+        self.outermost = model
+        self._before_training = before_training
         self.steps = self.checkpoint_at = self._evaluated_at = self._maybe_used_at = 0
         self.on_inputs: Callable[[object], None] = lambda _inputs: None  # gets those of each training pass
         self._algorithm = algorithm
@@ -39,7 +40,8 @@ class ModelUsage:
     def averaging(self) -> Iterator[None]:
         """Inside the block the model holds the mean. It has no hooks then, which torch.jit.script would refuse."""
         self._has_averaged, had_hooks = True, bool(self._handles)
-        was_averaging, self.is_averaging = self.is_averaging, True
+        was_averaging = self.is_averaging
+        self.is_averaging = True
         self._remove_hooks()
         try:
             yield

@@ -26,7 +26,8 @@ class PartnerCheck(StepObserver):
     """Warns if weights are equal after an update, or learning rates differ. The exchange calls `weights`, `rates`."""
 
     def __init__(self, algorithm: Algorithm) -> None:
-        self._algorithm, self._optimizer = algorithm, algorithm.optimizer
+        self._algorithm = algorithm
+        self._optimizer = algorithm.optimizer
         self.rate = 0.0
         # Checksums of the messages that were equal to a partner's, and of the weights at those times. Rounded messages
         # can stay the same while the weights change, and a share of the weights differs even if they do not
@@ -81,7 +82,8 @@ class PartnerCheck(StepObserver):
         A partner may have the rate of the next step already. So the rates of a step are compared one step later, when
         learner 0's next rate is known too.
         """
-        last_rates, self._last_rates = self._last_rates, (self.rate, partner_rate, partner)
+        last_rates = self._last_rates
+        self._last_rates = (self.rate, partner_rate, partner)
         if last_rates is None or self._algorithm.learners.rank != 0:
             return
         rate, partner_rate, partner = last_rates
@@ -108,8 +110,11 @@ class ReportedPartnerCheck(PartnerCheck):
 
     def __init__(self, algorithm: Decentralized) -> None:
         super().__init__(algorithm)
-        self._learners, self._is_enabled = algorithm.counterparts, algorithm.replica.rank == 0
-        self._mailbox, self._steps, self._in_flight = self._learners.mailbox("report", REPORT), 0, 0
+        self._learners = algorithm.counterparts
+        self._is_enabled = algorithm.replica.rank == 0
+        self._mailbox = self._learners.mailbox("report", REPORT)
+        self._steps = 0
+        self._in_flight = 0
         self._checksums: list[int] = []
         self._owners: dict[int, int] = {}  # the first learner that has reported each checksum
         self._history = deque[tuple[int, float]](maxlen=KEPT)  # this learner's steps and learning rates
@@ -119,7 +124,9 @@ class ReportedPartnerCheck(PartnerCheck):
     def begin_step(self) -> None:
         if not self._is_enabled:
             return
-        step, rank, self._steps = self._algorithm.step, self._learners.rank, self._steps + 1
+        step = self._algorithm.step
+        rank = self._learners.rank
+        self._steps = self._steps + 1
         self.note_rate()
         while self._history and self._history[-1][0] > step:  # the script has loaded an earlier state
             self._history.pop()
@@ -150,7 +157,8 @@ class ReportedPartnerCheck(PartnerCheck):
                 if self._owners.setdefault(value, sender) != sender:
                     self.warn_about_batches(self._owners[value], sender, "gradients")
             # A learner of an elastic job skips steps, so the rate is compared with those just before and after
-            start, end = bisect(history, (report["step"],)), bisect(history, (report["step"] + 1,))
+            start = bisect(history, (report["step"],))
+            end = bisect(history, (report["step"] + 1,))
             if end == len(history):
                 self._reports.append((sender, report))
             elif start:

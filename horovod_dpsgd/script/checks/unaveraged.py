@@ -18,7 +18,8 @@ class UnaveragedCheck:
     """Warns once about each tensor that is not averaged. exchanged: returns the parameters of all optimizers."""
 
     def __init__(self, algorithm: Algorithm, exchanged: Callable[[], Iterable[Tensor]]) -> None:
-        self._algorithm, self._exchanged = algorithm, exchanged
+        self._algorithm = algorithm
+        self._exchanged = exchanged
         self._reported: set[str] = set()
 
     def find_unexchanged(self) -> None:
@@ -44,7 +45,8 @@ class UnaveragedCheck:
 
         Counters and the vectors of spectral normalization differ by design, and so does what DDP was told to ignore.
         """
-        model, learners = self._algorithm.model, self._algorithm.learners
+        model = self._algorithm.model
+        learners = self._algorithm.learners
         expected = ddp.ignored(model) | set(map(id, [*running_statistics(model), *non_persistent_buffers(model)]))
         named = [*model.named_buffers(), *((k, p) for k, p in model.named_parameters() if not p.is_floating_point())]
         checked = {k: t for k, t in named if id(t) not in expected and t.numel() > 1 and not k.endswith(("_u", "_v"))}

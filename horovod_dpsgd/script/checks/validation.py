@@ -92,7 +92,8 @@ class LocalUpdates:
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, is_trusted: bool) -> None:
-        self._optimizer, self._is_trusted = optimizer, is_trusted
+        self._optimizer = optimizer
+        self._is_trusted = is_trusted
         self._largest: LargestMessage | None = None
         self._count = 0
 
@@ -120,7 +121,8 @@ class LocalUpdates:
         """Call the script's closure or step hook, which may send what it likes."""
         if self._is_trusted:
             return function(*arguments)
-        count, numel = collectives_so_far(), self._largest.numel if self._largest else 0
+        count = collectives_so_far()
+        numel = self._largest.numel if self._largest else 0
         result = function(*arguments)
         self._count += collectives_so_far() - count
         if self._largest:

@@ -20,7 +20,9 @@ log = logging.getLogger(__name__)
 
 URGENT_PASSES = 2  # of a new learner, whose weights have aged in the transfer (see `PairCoding`)
 MIN_SHARE = 1 / 3  # warn about a learner with less than this fraction of an equal share of the batches
-WATCHED_STEPS, WATCHED_SECONDS = 50, 3.0  # before shares are judged: others' batch counts may take a heartbeat
+# before shares are judged: others' batch counts may take a heartbeat
+WATCHED_STEPS = 50
+WATCHED_SECONDS = 3.0
 
 
 class AsynchronousRun(ElasticRun):
@@ -71,7 +73,8 @@ class AsynchronousRun(ElasticRun):
 
     def _count_batches(self, steps: int) -> int:
         """Return the batches of all learners since the last call. Unlike steps, they tell two checkpoints apart."""
-        before, self._counted = self._counted, self._leader.call(lambda membership: sum(membership.count.by_place))
+        before = self._counted
+        self._counted = self._leader.call(lambda membership: sum(membership.count.by_place))
         return self._counted - before
 
     def start_from_own(self) -> None:
@@ -159,16 +162,19 @@ class BatchShareCheck:
     """Warns once about each learner that trains on far fewer batches than the others."""
 
     def __init__(self, membership: Membership) -> None:
-        self._membership, self._warned = membership, set[int]()
+        self._membership = membership
+        self._warned = set[int]()
         self._watched: tuple[dict[int, Peer], int] | None = None  # the other learners, and the origin of the counts
 
     def check(self) -> None:
-        membership, counts = self._membership, self._membership.count.by_place
+        membership = self._membership
+        counts = self._membership.count.by_place
         training = membership.network.training()
         if self._watched != (training, membership.count.origin):
             self._watched, self._before, self._since = (training, membership.count.origin), counts, time.monotonic()
         batches = {place: counts[place] - self._before[place] for place in (membership.place, *training)}
-        total, is_early = sum(batches.values()), time.monotonic() < self._since + WATCHED_SECONDS
+        total = sum(batches.values())
+        is_early = time.monotonic() < self._since + WATCHED_SECONDS
         if is_early or total < WATCHED_STEPS * len(batches) or not membership.should_log:
             return
         for place in batches.keys() - self._warned:

@@ -35,7 +35,8 @@ class Download:
         self._originals: dict[str, str] = {}  # tied weights have several names, and travel under the first
         self._state: State | None = None
         self.wishes: dict[str, dict[str, Any]] = {}
-        addresses, first_names = {t.data_ptr() for t in coded if is_plain(t)}, dict[object, str]()
+        addresses = {t.data_ptr() for t in coded if is_plain(t)}
+        first_names = dict[object, str]()
         for keys, t in tensors_in(own):
             if not (name := _name(keys, t)):
                 continue
@@ -79,7 +80,8 @@ class Download:
 
 def answer(state: State, wishes: dict[str, dict[str, Any]], donor: int, donors: int) -> tuple[State, list[Any]]:
     """Return the state without the tensors that a `Download` has or gets as codes, and this donor's share of these."""
-    answers, shares = [], [0] * donors
+    answers = []
+    shares = [0] * donors
 
     def reduced(keys: Keys, value: Any) -> Any:
         name = _name(keys, value)
@@ -90,7 +92,8 @@ def answer(state: State, wishes: dict[str, dict[str, Any]], donor: int, donors: 
             return value if is_needed else {LEFT_OUT: name}
         chunks = _chunks(value)
         for index, details in asked:
-            chunk, sender = chunks[index], shares.index(min(shares))
+            chunk = chunks[index]
+            sender = shares.index(min(shares))
             shares[sender] += len(chunk)
             if is_needed and sender == donor:
                 request = codes.Request(*details) if "retries" in wish else _first_request(chunk, details)

@@ -35,7 +35,10 @@ from horovod_dpsgd.script.state.registered import tensors_in
 
 log = logging.getLogger(__name__)
 
-WHOLE, WEIGHTS, PROGRESS = "whole", "weights", "progress"  # the parts of a state that a learner can ask for
+# The parts of a state that a learner can ask for
+WHOLE = "whole"
+WEIGHTS = "weights"
+PROGRESS = "progress"
 MAX_REFRESHES = 3
 MAX_DONORS = 4  # that divide the coded weights among them, since training keeps each one's link busy
 
@@ -64,7 +67,10 @@ class Joining:
     """
 
     def __init__(self, learner: JoiningRun, leader: Leader, refresh_part: str) -> None:
-        self._learner, self._leader, self._ranks, self._algorithm = learner, leader, leader.ranks, learner.algorithm
+        self._learner = learner
+        self._leader = leader
+        self._ranks = leader.ranks
+        self._algorithm = learner.algorithm
         self.stale, self._current = (count * self._algorithm.topology.local_steps for count in (STALE, CURRENT))
         self._refresh_part = refresh_part
         self._origin = 0  # the step from which the job has begun or resumed
@@ -75,7 +81,8 @@ class Joining:
 
     def enter(self) -> bool:
         """Begin the job, or take its state. Returns whether this learner has kept its own."""
-        learner, call = self._learner, self._leader.call
+        learner = self._learner
+        call = self._leader.call
         learner.start_from_own()
         step = self._algorithm.step
         while call(lambda membership: membership.wait_for_job(step)):
@@ -106,7 +113,8 @@ class Joining:
 
     def _was_saved_with(self, job: State) -> bool:
         """Return whether this learner has loaded its own part of the checkpoint from which the job has just resumed."""
-        step, run = self._algorithm.step, self._learner.progress.run
+        step = self._algorithm.step
+        run = self._learner.progress.run
         is_recent = job["origin"] > 0 and job["step"] - self.stale <= step <= job["origin"] + self._current
         return bool(is_recent and run and run == job["progress"].get("run") and not self._learner.has_other_base())
 
@@ -123,7 +131,8 @@ class Joining:
         self._leader.call(lambda membership: membership.resume_job(self._origin))
 
     def _note_origin(self) -> None:
-        self._origin, progress = self._algorithm.step, self._learner.progress
+        self._origin = self._algorithm.step
+        progress = self._learner.progress
         progress.run = self._ranks.share(lambda: progress.run or secrets.randbits(62))
 
     def _announce_joining(self, step: int) -> None:
@@ -134,7 +143,9 @@ class Joining:
 
         has_trained_apart: whether the weights hold batches that the job lacks, and so are kept at any age.
         """
-        learner, algorithm, keeps_weights = self._learner, self._algorithm, True
+        learner = self._learner
+        algorithm = self._algorithm
+        keeps_weights = True
         is_new = needs_state or (self._leader.stage == Stage.JOINING and not self._has_own_weights)
         self._announce_joining(algorithm.step)
         job = self._fetch(PROGRESS)
@@ -191,7 +202,8 @@ class Joining:
         """Finish a fetch. If its first reply has only the size, the link's speed decides how the state travels."""
         reply: State | None = first_reply
         if nbytes := first_reply.get("bytes"):
-            job, steps = first_reply["summary"], self.stale if part == WHOLE else self._current
+            job = first_reply["summary"]
+            steps = self.stale if part == WHOLE else self._current
             # A new run begins with equal weights, however long that takes
             if job["step"] and not self._leader.call(lambda membership: membership.would_arrive(nbytes, steps)):
                 self._is_link_slow = True
@@ -206,7 +218,8 @@ class Joining:
 
     def _fetch_reduced(self, part: str) -> State | None:
         """Fetch coded weights, and nothing that this learner can rebuild."""
-        learner, start = self._learner, time.monotonic()
+        learner = self._learner
+        start = time.monotonic()
         download = Download(learner.state_part(part, True), coded := learner.codable(part), keeps_large=part != WHOLE)
         while reply := self._ask(part, download, is_reduced=True):
             download.receive(reply)

@@ -51,7 +51,8 @@ from horovod_dpsgd.topology import Matching
 log = logging.getLogger(__name__)
 
 # Optimizers whose state a new learner can build from a few gradients, during which it leaves its weights alone
-REBUILDABLE, IDLE_UPDATES = (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD), 5
+REBUILDABLE = (torch.optim.Adam, torch.optim.AdamW, torch.optim.SGD)
+IDLE_UPDATES = 5
 MEAN_STEPS = 3  # a leaving learner asks for a mean only if it takes at most this many steps
 NOTICE = 2  # steps of a learner from its signal to the checkpoint: a partner may have begun the next step already
 RELEASE_EVERY = 64  # steps between two releases of the host memory that handovers and saves have used
@@ -80,7 +81,8 @@ class ElasticRun(Run):
         super().__init__(participant, everyone)
         ElasticRun.exists = True
         self._leader = leader = cast(ElasticLearners, everyone).leader
-        self._ranks, self._membership = leader.ranks, leader.membership if leader.ranks.is_leader else None
+        self._ranks = leader.ranks
+        self._membership = leader.membership if leader.ranks.is_leader else None
         self._ranks.stall_timeout = everyone.stall_timeout
         is_plain = is_of_pytorch(self.replica.script_optimizer)  # other optimizers may hold weights in their state
         self._joining = Joining(weakref.proxy(self), leader, WEIGHTS if is_plain else WHOLE)
@@ -154,7 +156,8 @@ class ElasticRun(Run):
 
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         """After joining, keep the job's step, unless the script loads a later checkpoint before its first step."""
-        stage, saved = self._leader.stage, state.get(DECENTRALIZED)
+        stage = self._leader.stage
+        saved = state.get(DECENTRALIZED)
         if stage == Stage.STARTING or saved is None:
             super().load_optimizer(state)
             return
@@ -209,7 +212,8 @@ class ElasticRun(Run):
         """A signal to any rank of this learner counts for all of them."""
 
         def decide(membership: Membership, by_rank: list[Any]) -> tuple[bool, bool, set[Any]]:
-            network, awaits_mean = membership.network, self.awaits_mean
+            network = membership.network
+            awaits_mean = self.awaits_mean
             signals.received |= (received := set().union(*by_rank))
             followed = network.status.local_saves if self._local_saves is None else self._local_saves
             if is_new := bool(received - signals.seen):
@@ -225,7 +229,8 @@ class ElasticRun(Run):
         return is_due
 
     def _is_mean_quick(self, membership: Membership) -> bool:
-        peers, part = membership.network.training().values(), self.algorithm.part
+        peers = membership.network.training().values()
+        part = self.algorithm.part
         nbytes = self._ranks.size * (BYTES_PER_WEIGHT * part.numel if self.algorithm.codes_means else part.nbytes)
         nbytes = traffic(nbytes, len(peers) + 1)
         return self._mean_seconds < ALLOWANCE or membership.probes.would_arrive(nbytes, peers, MEAN_STEPS)
@@ -272,7 +277,8 @@ class ElasticRun(Run):
             _check_sampler(self._leader.options.places)
         keeps_weights &= super().prepare_step()
         # A new learner's script may have loaded its old checkpoint over the weights that it got from the job
-        taken, self._weights_taken = self._weights_taken, None
+        taken = self._weights_taken
+        self._weights_taken = None
         has_loaded = taken is not None and taken != checksum(self.algorithm.parameters.parameters)
         repair = self._leader.gather(has_loaded, self._choose_repair)
         if repair is Repair.REFRESH_WEIGHTS:
@@ -494,7 +500,8 @@ def check_options(algorithm: str | None) -> None:
 
 def _layout(algorithm: Decentralized) -> dict[str, Any]:
     """Return the settings that must match on all learners. A schedule is compared by its first few values."""
-    topology, settings = algorithm.topology, algorithm.settings
+    topology = algorithm.topology
+    settings = algorithm.settings
     options = {field.name: getattr(settings.mixing, field.name) for field in fields(settings.mixing)}
     options |= {"asynchronous": algorithm.asynchronous, "rescale_updates": bool(settings.rescale_updates)}
     options["slow_momentum"] = bool(settings.slow_momentum)

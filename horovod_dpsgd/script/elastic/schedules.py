@@ -13,7 +13,9 @@ class SchedulerCorrection:
     """Corrects a scheduler that the script steps after each of its own steps or epochs, and leaves any other alone."""
 
     def __init__(self, scheduler: LRScheduler) -> None:
-        self._scheduler, self._is_per_step, self._missed = scheduler, False, 0
+        self._scheduler = scheduler
+        self._is_per_step = False
+        self._missed = 0
         self._was_idle = self._is_due = False  # whether a step has not advanced it; whether `correct` is pending
 
     def note_step(self, advance: int) -> None:
@@ -28,7 +30,8 @@ class SchedulerCorrection:
     def note_ends(self, ends: int) -> None:
         """Call it between the last batch of an epoch and the script's code after it. ends: the epochs that are over."""
         self._is_per_step |= _position(self._scheduler) > self._position and not self._was_idle
-        self._ends, self._is_after_epoch = ends, True  # `ends` is 0 if it has caught up exactly to the end of an epoch
+        self._ends = ends  # 0 if it has caught up exactly to the end of an epoch
+        self._is_after_epoch = True
 
     def correct(self, is_at_stop: bool) -> None:
         """Undo or repeat the script's call. That waits for the next step, as OneCycleLR cannot go beyond its end.
@@ -37,7 +40,8 @@ class SchedulerCorrection:
         """
         if not self._is_due:  # with a closure a step is prepared twice
             return
-        scheduler, self._is_due = self._scheduler, False
+        scheduler = self._scheduler
+        self._is_due = False
         moved = _position(scheduler) - self._position  # accelerate steps it once for each learner
         if moved <= 0:
             self._was_idle = True

@@ -35,10 +35,12 @@ class ElasticScriptCheck(StepObserver):
     """Logs each of the warnings above at most once, on one learner. registered: the objects of `register_state`."""
 
     def __init__(self, participant: Participant, registered: list[Any]) -> None:
-        self._participant, self._registered = participant, registered
+        self._participant = participant
+        self._registered = registered
         self._learners = participant.replica.counterparts
         self._warned: set[str] = set()
-        self._follows_job, self._role_reads = False, RoleReads()
+        self._follows_job = False
+        self._role_reads = RoleReads()
         self._inputs: list[int] = []  # a checksum for each forward pass of the first steps
         self._readers: dict[int, int] = {}  # the first learner that has reported each checksum of all these
         self._mailbox = self._learners.mailbox("inputs", {"checksum": int})
@@ -50,7 +52,8 @@ class ElasticScriptCheck(StepObserver):
         self._follows_job |= self._participant.usage.steps > 0
 
     def note_role_read(self, caller: FrameType) -> None:
-        usage, has_batch = self._participant.usage, self._participant.state_sync.progress.pending > 0
+        usage = self._participant.usage
+        has_batch = self._participant.state_sync.progress.pending > 0
         if usage.steps < FIRST_STEPS:
             is_in_loop = bool(usage.steps or self._inputs or has_batch or usage.is_averaging)
             self._role_reads.note(caller, is_in_loop)
@@ -76,7 +79,8 @@ class ElasticScriptCheck(StepObserver):
             self._inputs.append(hash(tuple(fingerprint(t) for _, t in tensors_in(inputs) if is_readable(t))))
 
     def end_step(self) -> None:
-        partners, reports = self._participant.checks.partners, list(iter(self._mailbox.receive, None))
+        partners = self._participant.checks.partners
+        reports = list(iter(self._mailbox.receive, None))
         if self._participant.usage.steps == FIRST_STEPS - 1:
             if not self._follows_job:
                 self.warn(OWN_STEPS)

@@ -39,7 +39,8 @@ class DataPositions:
     def load_state_dict(self, state: dict[str, Any], step: int) -> None:
         """Load the result of `state_dict`, among other keys. Without one, assume one batch for each step."""
         size = self._learners.size
-        self.batches, self.steps = [step] * size, [step] * size
+        self.batches = [step] * size
+        self.steps = [step] * size
         self.width = self.per_step = self.most_per_step = self.origin = self.ranks = self.passes = 0
         self.has_batch_size: bool | None = False
         self._is_size_assumed = False
@@ -47,11 +48,14 @@ class DataPositions:
         vars(self).update({name: value for name, value in state.get("data_positions", {}).items() if name in SAVED})
         was_asynchronous = self.origin or len(set(self.steps)) > 1
         if len(self.batches) != size or (was_asynchronous and not self._leader):
-            self.batches, self.steps, self.origin = [max(self.batches)] * size, [step] * size, 0
+            self.batches = [max(self.batches)] * size
+            self.steps = [step] * size
+            self.origin = 0
 
     def set_division(self, ranks: int, batch_size: int | None) -> None:
         """If the data is now divided differently, let all continue after the last sample that any has read."""
-        width, is_known = ranks * (batch_size or 1), self.has_batch_size and batch_size
+        width = ranks * (batch_size or 1)
+        is_known = self.has_batch_size and batch_size
         before, now = (self.width, width) if is_known else (self.ranks, ranks)
         self._is_size_assumed |= self._is_loaded and not is_known
         if before not in (0, now) and any(self.batches):
@@ -66,7 +70,8 @@ class DataPositions:
         self.width, self.ranks, self.has_batch_size = width, ranks, bool(batch_size)
 
     def restart(self) -> None:
-        self.batches, self.most_per_step = [0] * len(self.batches), 0
+        self.batches = [0] * len(self.batches)
+        self.most_per_step = 0
 
     def note_step(self, step: int, batches: int) -> None:
         if self._is_size_assumed and self.per_step and batches not in (self.per_step, self.most_per_step):
@@ -90,4 +95,5 @@ class DataPositions:
         before = self.steps if origin == self.origin else [0] * len(steps)
         counts = zip(self.batches, before, steps, strict=True)
         self.batches = [batches + max(0, new - old) * self.per_step for batches, old, new in counts]
-        self.origin, self.steps = origin, steps
+        self.origin = origin
+        self.steps = steps

@@ -12,7 +12,8 @@ class StateDictCallers:
     """Rank 0 waits a while for another caller, and tells the others what it has decided. Creating one is collective."""
 
     def __init__(self, learners: Learners) -> None:
-        self._learners, self._mailbox = learners, learners.group.mailbox()
+        self._learners = learners
+        self._mailbox = learners.group.mailbox()
         self._alone_at: set[int] = set()  # the steps at which rank 0 has continued alone
 
     def are_all(self, step: int) -> bool:

@@ -21,7 +21,8 @@ class SavedWeights:
 
     def __init__(self, algorithm: Adaptable, merged: Collection[str]) -> None:
         """merged: a live view of the names of the frozen weights that `averaged()` could not restore."""
-        self._algorithm, self._merged = algorithm, merged
+        self._algorithm = algorithm
+        self._merged = merged
         self._at_start: dict[str, int] | None = None
         self.expected: dict[str, int] = {}  # what a loaded state has left out
         self._fingerprint_functions = fingerprint_functions({})
@@ -37,19 +38,23 @@ class SavedWeights:
     def _state(self) -> tuple[dict[str, Any], dict[str, Tensor]]:
         """Return the model's state dict without frozen wrappers, which cannot be copied or sent, and what they wrap."""
         wrappers = {name: t for name, t in self._named() if is_wrapper(t) and not t.requires_grad}
-        model, wrapped = self._algorithm.model.state_dict(), dict(unwrapped(wrappers.items()))
+        model = self._algorithm.model.state_dict()
+        wrapped = dict(unwrapped(wrappers.items()))
         return {name: t for name, t in model.items() if name not in wrappers and name not in wrapped}, wrapped
 
     def frozen(self) -> dict[str, int]:
         """Return the fingerprints of the tensors that are not trained; none if they are few, or the smaller part."""
-        tensors, exchanged = self._tensors(), {id(p) for p in self._algorithm.exchanged()}
+        tensors = self._tensors()
+        exchanged = {id(p) for p in self._algorithm.exchanged()}
         frozen = {name: t for name, t in tensors.items() if not (t.requires_grad or id(t) in exchanged)}
         is_large = sum(t.numel() for t in frozen.values()) > max(LARGE, sum(t.numel() for t in tensors.values()) / 2)
         return {name: fingerprint(t) for name, t in frozen.items()} if is_large else {}
 
     def begin(self) -> None:
         """Call it when training begins or resumes."""
-        frozen, expected, self.expected = self.frozen(), self.expected, {}
+        frozen = self.frozen()
+        expected = self.expected
+        self.expected = {}
         differing = [
             name
             for name, t in self._tensors().items()

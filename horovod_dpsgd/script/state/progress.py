@@ -34,7 +34,9 @@ class Progress:
     def note_step(self, batches: int) -> None:
         """batches: how many all learners have trained on in this step."""
         self.batches += batches
-        self.read, self.pending, self.own_steps = self.read + self.pending, 0, self.own_steps + 1
+        self.read = self.read + self.pending
+        self.pending = 0
+        self.own_steps = self.own_steps + 1
 
     def position(self, step: int, epoch_steps: int, epoch_batches: int) -> int:
         """Return how many steps into epochs of this length the run is."""
@@ -48,5 +50,7 @@ class Progress:
         elif self.size != self._learners or epoch_steps == self.epoch_steps:  # a step may have more, smaller batches
             self.offset = (step + self.offset) * epoch_steps // self.epoch_steps - step
             self.read = self.read * epoch_batches // self.epoch_batches
-        self.size, self.epoch_steps, self.epoch_batches = self._learners, epoch_steps, epoch_batches
+        self.size = self._learners
+        self.epoch_steps = epoch_steps
+        self.epoch_batches = epoch_batches
         return step + self.offset

@@ -60,7 +60,8 @@ class DataState:
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         """state: None in the checkpoints of earlier versions."""
         entries, at_start = (state["entries"], state["at_start"]) if state else ({}, {})
-        own, shared = self._entries(), {k: v for k, v in entries.items() if at_start.get(k) == self._at_start.get(k)}
+        own = self._entries()
+        shared = {k: v for k, v in entries.items() if at_start.get(k) == self._at_start.get(k)}
         if shared:
             self._data.load_state_dict(shared.get(None, own | shared))
         self._kept = ["position"] if isinstance(self._data, DataLoader) else [str(k) for k in own if k not in shared]

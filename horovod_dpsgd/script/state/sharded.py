@@ -53,7 +53,8 @@ class Sharded(Replica):
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, job: Learners, mesh: DeviceMesh | None):
         meshes = {p.device_mesh for p in model.parameters() if isinstance(p, DTensor)}
         if mesh is None:
-            self.rank, self.size = job.fixed_group.rank, job.fixed_group.size
+            self.rank = job.fixed_group.rank
+            self.size = job.fixed_group.size
             if any(own.size() != self.size for own in meshes):
                 raise ModelError(f"an elastic learner is one replica: shard the model over all {self.size} ranks")
             counterparts = job.counterparts(range(self.rank, job.size, self.size))
@@ -65,7 +66,8 @@ class Sharded(Replica):
         if model not in _shards:
             _shards[model] = Shards(model)
         super().__init__(ShardOptimizer(optimizer, _shards[model]), _shards[model], counterparts)
-        self.script_optimizer, self._script_model = optimizer, model
+        self.script_optimizer = optimizer
+        self._script_model = model
 
     def refresh(self) -> None:
         self.model.refresh()
@@ -161,7 +163,8 @@ class ShardOptimizer(torch.optim.Optimizer):
     """An optimizer as the algorithms see it: it holds shards, and its state has plain tensors, which can be saved."""
 
     def __init__(self, optimizer: torch.optim.Optimizer, shards: Shards) -> None:
-        self._optimizer, self._shards = optimizer, shards
+        self._optimizer = optimizer
+        self._shards = shards
 
     @property
     def param_groups(self) -> list[dict[str, Any]]:  # type: ignore[override]

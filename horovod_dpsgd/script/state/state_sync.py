@@ -101,7 +101,8 @@ class StateSync:
         self.weights_may_differ = weights_may_differ
         self.is_reached = False
         self.saved_weights = SavedWeights(algorithm, merged)
-        learners, topology = algorithm.learners, algorithm.topology
+        learners = algorithm.learners
+        topology = algorithm.topology
         mixing = f"{algorithm.topology_name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
         self.progress = Progress(ranks)
         self.positions = DataPositions(algorithm.replica.counterparts, algorithm.asynchronous)
@@ -280,7 +281,8 @@ def broadcast_state(
 ) -> None:
     """Broadcast the optimizer's state to all learners, or `among` some. Collective. with_rates: its groups, too."""
     among = among or algorithm.learners.fixed_group
-    state, own = state_of(root, algorithm, among), algorithm.optimizer.state_dict()
+    state = state_of(root, algorithm, among)
+    own = algorithm.optimizer.state_dict()
     leaves: list[Any] = []
     map_state(leaves.append, [state, own])
     # The usual case are new optimizers with equal hyper-parameters, which need not be touched

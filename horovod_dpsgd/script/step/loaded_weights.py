@@ -33,14 +33,16 @@ class WeightLoadDetector(StepObserver):
 
     def begin_step(self) -> None:
         """Notify the algorithm of loaded weights, if this step ends a round."""
-        algorithm, sample = self._algorithm, self._sample
+        algorithm = self._algorithm
+        sample = self._sample
         if self._left is not None:
             self._pairs.append(torch.stack([self._left, sample.read()]))
         if not self._pairs or algorithm.topology.exchange(algorithm.step) is None:
             return
         left, found = torch.stack(self._pairs).cpu().unbind(1)
         self._pairs.clear()
-        changes, sizes = sample.norms(found - left).nan_to_num(torch.inf), sample.norms(found)
+        changes = sample.norms(found - left).nan_to_num(torch.inf)
+        sizes = sample.norms(found)
         is_changed = changes > ROUNDING * sizes
         is_repeated = (is_changed.sum(0) > 1) | (algorithm.step - self._changed_at <= max(REPEAT_WINDOW, len(changes)))
         is_load = torch.where(is_repeated, changes > JUMP * sizes, is_changed)

@@ -57,7 +57,9 @@ class Participant:
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, ranks: int, replica: Replica) -> None:
-        self.algorithm, self.job, self.replica = algorithm, job, replica
+        self.algorithm = algorithm
+        self.job = job
+        self.replica = replica
         self.run: Callable[[], StepHooks | None] = lambda: None
         self.usage = ModelUsage(algorithm, model, self._before_training_pass)
         self.frozen_base = FrozenBase()
@@ -175,7 +177,8 @@ class Participant:
     def join(self) -> None:
         """Take the others' steps, with all optimizers of the model, until no learner has batches left. Collective."""
         self.replica.refresh()
-        algorithm, together = self.algorithm, self.of_model()
+        algorithm = self.algorithm
+        together = self.of_model()
         if isinstance(algorithm, SSGD) and algorithm.gradients.uneven:
             self.agree()
             algorithm.gradients.uneven.__exit__(None, None, None)  # DDP gives all the weights of the last to join
@@ -294,7 +297,8 @@ class Participant:
 
     def average_and_update(self, update: Callable[[], object], has_gradients: bool) -> bool:
         """Return whether this rank's gradients were used. Without any, SSGD still updates by those of the others."""
-        algorithm, is_average_first = self.algorithm, not self.algorithm.mixes_after_update
+        algorithm = self.algorithm
+        is_average_first = not self.algorithm.mixes_after_update
 
         def observed_update() -> None:
             with self.updating(average_follows=not is_average_first):
@@ -389,7 +393,8 @@ def attend(job: Group, is_waiting: bool = True) -> None:
 
 
 def _inspect_script(job: Group) -> Script:
-    collectives, participants = process_groups.collectives_of_all_ranks(), open_in[job].copy()
+    collectives = process_groups.collectives_of_all_ranks()
+    participants = open_in[job].copy()
     skip = max(filter(None, (each.skips.possible_skip() for each in participants)), default=None)
     left_out = max(filter(None, (each.skips.left_out() for each in participants)), default=None)
     return Script(collectives, sum(not each.is_awaited() for each in participants), skip, left_out)

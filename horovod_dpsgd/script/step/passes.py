@@ -33,7 +33,8 @@ class PassCounter:
     """
 
     def __init__(self, parameters: Callable[[], Iterable[Tensor]], whereabouts: Whereabouts) -> None:
-        self._parameters, self._whereabouts = parameters, whereabouts
+        self._parameters = parameters
+        self._whereabouts = whereabouts
         self._watched: Tensor | None = None
         self._handle: RemovableHandle | None = None
         self._recent: deque[StepCounts] = deque(maxlen=RECENT)
@@ -70,7 +71,8 @@ class PassCounter:
 
     def irregular_step(self) -> int | None:
         """Return the last step that had more passes than most. Only messages may rely on that."""
-        history, typical = self._steps_by_passes.copy(), self._typical_passes()
+        history = self._steps_by_passes.copy()
+        typical = self._typical_passes()
         return max((last for passes, (_, last) in history.items() if passes > typical), default=None)
 
     def is_step_due(self) -> bool:
@@ -89,7 +91,8 @@ class PassCounter:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        before, self.is_paused = self.is_paused, True
+        before = self.is_paused
+        self.is_paused = True
         try:
             yield
         finally:
@@ -107,16 +110,20 @@ class PassCounter:
         self.check_gradients()
         is_complete = self._backward_passes >= self.usual.backward_passes  # else reading would stall a GPU in vain
         if self._gradient is not None and is_complete and not self._gradient.any():  # set to zero in place
-            self._gradient, self.has_discarded = None, True
+            self._gradient = None
+            self.has_discarded = True
         self._all_forward += not self.is_paused
         self._ddp_passes += is_synchronized
-        self._has_ddp, self._is_synchronized, self.has_continued = has_ddp, is_synchronized, True
+        self._has_ddp = has_ddp
+        self._is_synchronized = is_synchronized
+        self.has_continued = True
 
     def _note_backward(self, gradient: Tensor) -> None:
         if not self.is_paused:
             self.check_gradients()
             self._gradient, self._version = gradient, tensors.version(gradient)
-            self._backward_passes, self.has_continued = self._backward_passes + 1, True
+            self._backward_passes = self._backward_passes + 1
+            self.has_continued = True
             self._all_backward += 1
             self._collectives_at_pass = min(self._collectives_at_pass, self.collectives())
 
@@ -127,11 +134,14 @@ class PassCounter:
 
     def note_discarded(self) -> None:
         """Call it before the gradients are set to zero."""
-        gradient, self._gradient = self._gradient, None
+        gradient = self._gradient
+        self._gradient = None
         if gradient is not None:
             self.has_discarded = True
             if self._backward_passes >= self.usual.backward_passes and self._were_meant_for_step(gradient):
-                self._rejections, self._backward_passes, self.has_continued = self._rejections + 1, 0, False
+                self._rejections = self._rejections + 1
+                self._backward_passes = 0
+                self.has_continued = False
 
     def _were_meant_for_step(self, gradient: Tensor) -> bool:
         if self.usual.ddp_passes if self._recent else self._has_ddp:
@@ -165,7 +175,8 @@ class PassCounter:
         self._rejections = max(0, self._rejections - taken_at.rejections - 1)
         self._backward_passes *= self.has_gradients
         self._all_forward = self._all_backward = 0
-        self._collectives_at_step, self._collectives_at_pass = taken_at.collectives, math.inf
+        self._collectives_at_step = taken_at.collectives
+        self._collectives_at_pass = math.inf
         self.has_discarded = bool(self._rejections or self._ddp_passes > 1)  # it may have skipped the next step, too
 
     def note_not_averaged(self) -> None:

@@ -65,7 +65,8 @@ class PublishTiming:
 
     def observe(self) -> bool | None:
         """When `step()` begins: return whether the weights have changed since the early point; None if unknown."""
-        before, self._before = self._before, None
+        before = self._before
+        self._before = None
         return None if before is None else not torch.equal(before, self._fingerprints())
 
     def _fingerprints(self) -> Tensor:
@@ -89,7 +90,8 @@ class PublishTiming:
 
     def note_change(self) -> None:
         """Note that the script has changed published weights. If it does so repeatedly, publish late."""
-        step, learners = self._algorithm.step, self._algorithm.learners
+        step = self._algorithm.step
+        learners = self._algorithm.learners
         if self.has_changed_lately() and self._mailbox is None:
             self.is_late = True
         elif self.has_changed_lately() and self._mailbox and self._late_from is None:

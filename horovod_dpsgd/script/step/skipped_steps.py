@@ -47,7 +47,9 @@ class SkipDetector:
     """
 
     def __init__(self, algorithm: Adaptable, is_enabled: bool) -> None:
-        self._algorithm, self._learners, self._rank = algorithm, algorithm.learners, connect_any().rank
+        self._algorithm = algorithm
+        self._learners = algorithm.learners
+        self._rank = connect_any().rank
         parameters = algorithm.held_parameters if is_enabled and isinstance(algorithm, DPSGD) else tuple
         self.passes = PassCounter(parameters, self._learners.whereabouts)
         self._presumed = self._uncounted = self._collectives_at_presumption = 0
@@ -73,7 +75,8 @@ class SkipDetector:
         is_in_step: the script has called `step()`, for the current gradients. is_last: it will take no more steps.
         is_urgent: a partner, or the script itself, needs the answer before the next pass.
         """
-        passes, usual = self.passes, self.passes.usual
+        passes = self.passes
+        usual = self.passes.usual
         if not self.is_suspected(is_in_step):
             return False
         now = passes.position()
@@ -92,7 +95,8 @@ class SkipDetector:
         # that loop, in a collective call that this library cannot see
         is_uncounted = self.is_polled and not (expects_proof or now.ddp_passes or self._learners.group.uses_mpi)
         self._uncounted, self._collectives_at_presumption = self.uncounted + is_uncounted, passes.collectives()
-        self._presumed, self._is_presumed_now = self._presumed + 1, not passes.has_continued
+        self._presumed = self._presumed + 1
+        self._is_presumed_now = not passes.has_continued
         return True
 
     def _is_taken_before(self, position: Position, counter: str) -> bool:
@@ -111,7 +115,8 @@ class SkipDetector:
 
     def _is_job_ahead(self, learners: ElasticLearners, timeout: float) -> bool:
         """In an elastic job heartbeats report steps. A loop that follows the job's step just takes another batch."""
-        network, step = learners.membership.network, self._algorithm.step
+        network = learners.membership.network
+        step = self._algorithm.step
         with network.changed:
             return not self.is_polled and network.changed.wait_for(
                 lambda: any(peer.status.step > step for peer in network.training().values()),
@@ -151,7 +156,8 @@ class SkipDetector:
         try:
             yield
         finally:
-            self._has_joined, self._uncounted = False, 0
+            self._has_joined = False
+            self._uncounted = 0
             self.end_step()
 
     def note_followed_step(self) -> None:
@@ -190,7 +196,8 @@ class SkipDetector:
             whereabouts.note_skip(skip)
 
     def _note_last_skips(self) -> None:
-        left_out, question = self.left_out(), self._question(self.reports.steps)
+        left_out = self.left_out()
+        question = self._question(self.reports.steps)
         if left_out and self.reports.wait_for_answer(question, True, ANSWER_TIMEOUT):
             self._note_skip(left_out)
         elif skip := self.possible_skip():
@@ -203,7 +210,9 @@ class SkipDetector:
         if not (self._presumed and isinstance(self._algorithm, DPSGD)):
             return False
         # Weights must not be sent for a step that the others never reach. Usually the last exchange rules that out
-        topology, step, rank = self._algorithm.topology, self._algorithm.step, self._algorithm.counterparts.rank
+        topology = self._algorithm.topology
+        step = self._algorithm.step
+        rank = self._algorithm.counterparts.rank
         if topology.partners(step, rank) and not topology.partners(step - 1, rank) and self.was_ahead():
             return True
         return False in self.reports.answers(self._question(self.reports.steps), is_fresh=True).values()

@@ -64,14 +64,17 @@ class StepReports:
     """
 
     def __init__(self, learners: Learners, position: Callable[[], Position]) -> None:
-        self._learners, self._position, self._mailbox = learners, position, learners.group.mailbox()
+        self._learners = learners
+        self._position = position
+        self._mailbox = learners.group.mailbox()
         self._others = set(range(learners.group.size)) - {learners.group.rank}
         self.steps = 0
         self._taken_at: dict[int, Position] = {}
         self._reports: dict[int, Report] = {}  # the latest of each learner, this one included
         self._unanswered: dict[int, Question] = {}  # by the rank that asks
         self._asked: Question | None = None
-        self.lock, self._stopped = threading.RLock(), threading.Event()  # hold the lock to change step and position
+        self.lock = threading.RLock()  # hold it to change step and position
+        self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._serve, name="horovod_dpsgd-steps", daemon=True)
         if self._others:
             self._thread.start()

@@ -67,7 +67,9 @@ class UnevenInputs:
             if most() == own:
                 break
             yield most()
-        self._has_joined, self._joined, self._announced = False, {}, {}
+        self._has_joined = False
+        self._joined = {}
+        self._announced = {}
 
     def refuse(self, reason: str) -> NoReturn:
         """Raise ValueError here, and on the others as soon as they read this mailbox."""
@@ -81,7 +83,8 @@ class UnevenInputs:
     def _read(self) -> None:
         """Read all messages. A learner's second request belongs to its next epoch, and is kept until then."""
         self._next_read = time.perf_counter() + READ_EVERY
-        messages, self._early = [*self._early, *iter(self._mailbox.receive, None)], []
+        messages = [*self._early, *iter(self._mailbox.receive, None)]
+        self._early = []
         for message in messages:
             if isinstance(message[1], str):
                 raise ValueError(message[1])

@@ -20,7 +20,8 @@ class _Setting(argparse.Action):
     """Appends a KEY=VALUE, and drops an earlier option for that key. So the options that remain came later, and win."""
 
     def __call__(self, parser: Any, namespace: argparse.Namespace, setting: Any, option_string: Any = None) -> None:
-        settings, key = [*namespace.set, setting], setting.partition("=")[0].strip()
+        settings = [*namespace.set, setting]
+        key = setting.partition("=")[0].strip()
         if key in vars(namespace):
             setattr(namespace, key, None)
         namespace.set = settings

@@ -58,7 +58,8 @@ def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, els
         if not os.path.exists(earlier / CONFIG):
             raise RecipeError(f"--init-from: {earlier} has no {CONFIG}: give the folder of a run, or add --recipe")
         not_inherited = {"device": "auto", "checkpoint_minutes": "auto", "legacy": []}
-        default, overrides = str(earlier / CONFIG), not_inherited | overrides
+        default = str(earlier / CONFIG)
+        overrides = not_inherited | overrides
     return recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere)
 
 

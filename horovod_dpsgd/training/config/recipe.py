@@ -237,7 +237,8 @@ class Recipe(BaseModel):
             used.remove("compression")  # DDP's other communication hook
         for key in (key for key in used if key not in takes):
             raise ValueError(f"{key} is for algo {taking(key)}")
-        asynchronous, ranks = ALGORITHMS[self.algo].asynchronous, self.ranks_per_learner
+        asynchronous = ALGORITHMS[self.algo].asynchronous
+        ranks = self.ranks_per_learner
         rescaling = {"rescale_updates": self.rescale_updates, "slow_momentum": self.slow_momentum}
         if reason := refusal(self.mixing, self.topology, asynchronous, ranks_per_learner=ranks, **rescaling):
             raise ValueError(reason)
@@ -282,7 +283,8 @@ class Recipe(BaseModel):
         """Raise RecipeError if the recipe cannot be run by `size` learners. resumed: its batch size cannot change."""
         if self.batch_size % size:
             unit = size * self.accumulate
-            below, above = self.batch_size // unit * unit, -(-self.batch_size // unit) * unit
+            below = self.batch_size // unit * unit
+            above = -(-self.batch_size // unit) * unit
             advice = f"use --batch-size {below} or {above}" if below else f"use --batch-size {above}"
             if resumed:
                 fewer = max(ranks for ranks in range(1, size) if self.batch_size % ranks == 0)

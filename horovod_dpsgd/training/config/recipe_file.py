@@ -128,7 +128,8 @@ def _drop_new_keys(keys: dict[str, Any], stored: Recipe) -> None:
 
 def _drop_own_model(keys: dict[str, Any], overrides: dict[str, Any]) -> None:
     """Remove what belongs to the file's own model."""
-    options, data = keys.get("model_options"), keys.get("data_options")
+    options = keys.get("model_options")
+    data = keys.get("data_options")
     kept = {key: options[key] for key in TUNING if isinstance(options, dict) and key in options}
     if is_model_file(overrides["model"]):
         if kept.get("pretrained"):
@@ -149,7 +150,8 @@ def _merged(before: Any, value: Any) -> Any:
 
 def _lower_warmup(keys: dict[str, Any]) -> None:
     """Make warmup_from no higher than a smaller peak rate that the user asked for."""
-    start, peak = keys.get("warmup_from"), keys.get("lr")
+    start = keys.get("warmup_from")
+    peak = keys.get("lr")
     if isinstance(start, int | float) and isinstance(peak, int | float) and start > peak > 0:
         keys["warmup_from"] = peak
 
@@ -224,7 +226,8 @@ def _one_line(problem: Any, places: Mapping[str, str]) -> str:
     # For a union, pydantic adds the name of each type that it has tried
     key = ".".join(str(part) for at, part in enumerate(problem["loc"]) if at == 0 or isinstance(part, int))
     place = places.get(str(problem["loc"][0]), "") if key else ""
-    message, entry = problem["msg"].removeprefix("Value error, "), problem["input"]
+    message = problem["msg"].removeprefix("Value error, ")
+    entry = problem["input"]
     if problem["type"] == "extra_forbidden":
         near = get_close_matches(key.lower().replace("-", "_"), Recipe.model_fields, 1)
         return f"{place}unknown key {key!r}" + (f" ({near[0]}?)" if near else "")

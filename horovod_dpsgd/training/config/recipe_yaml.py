@@ -38,7 +38,8 @@ class _Loader(yaml.SafeLoader):
         self._node_sizes: dict[yaml.Node, int] = {}
 
     def compose_node(self, parent: Any, index: Any) -> yaml.Node:
-        is_alias, before = self.check_event(yaml.AliasEvent), self._size
+        is_alias = self.check_event(yaml.AliasEvent)
+        before = self._size
         node = super().compose_node(parent, index)
         if is_alias:
             self._size += self._node_sizes.get(node, MAX_SIZE + 1)  # inside its own anchor it would never end

@@ -17,7 +17,9 @@ class Attendance:
     """
 
     def __init__(self, learners: ElasticLearners, global_batch: int, is_asynchronous: bool) -> None:
-        self._leader, self._global_batch, self._is_asynchronous = learners.leader, global_batch, is_asynchronous
+        self._leader = learners.leader
+        self._global_batch = global_batch
+        self._is_asynchronous = is_asynchronous
         self._places = range(learners.leader.options.places)
         self._step = self.samples = 0
         self._hosts: dict[int, str] = {}  # by place, of the last learner that has trained there
@@ -35,14 +37,16 @@ class Attendance:
         if self._present != self._leader.training:
             self._present = self._leader.training
             self._hosts |= self._leader.call(_hosts_of_training)
-        steps, now = step - self._step, time.monotonic()
+        steps = step - self._step
+        now = time.monotonic()
         parts = len(self._places if self._is_asynchronous else self._present)
         self.samples += steps * self._global_batch * parts // len(self._places)
         for place in self._places:
             if place not in self._present:
                 missed_steps, seconds = self._missed.get(place, (0, 0.0))
                 self._missed[place] = [missed_steps + steps, seconds + now - self._counted_at]
-        self._step, self._counted_at = step, now
+        self._step = step
+        self._counted_at = now
 
     def result(self) -> dict[str, Any]:
         """Return the entries of a result that differ from those of a fixed group."""
@@ -59,7 +63,8 @@ class Attendance:
         return {"step": self._step, "samples": self.samples, "hosts": dict(self._hosts), "missed": dict(self._missed)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        self._step, self.samples = state["step"], state["samples"]
+        self._step = state["step"]
+        self.samples = state["samples"]
         self._hosts, self._missed = dict(state["hosts"]), dict(state["missed"])
         self._present, self._counted_at = [], time.monotonic()
 

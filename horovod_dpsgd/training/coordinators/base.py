@@ -41,7 +41,10 @@ class Coordinator(ABC):
     resume_remark = ""
 
     def __init__(self, state: RunState) -> None:
-        self.state, self.recipe, self.task, self.learners = state, state.recipe, state.task, state.learners
+        self.state = state
+        self.recipe = state.recipe
+        self.task = state.task
+        self.learners = state.learners
         self.network = cast(nn.Module, torch.compile(state.model)) if self.recipe.compile else state.model
 
     @abstractmethod

@@ -57,7 +57,9 @@ class ElasticCoordinator(Coordinator):
 
     def __init__(self, state: RunState, learners: ElasticLearners) -> None:
         super().__init__(state)
-        recipe, task, model = self.recipe, self.task, state.model
+        recipe = self.recipe
+        task = self.task
+        model = state.model
         learners.fixed_group.patient().by_first(lambda: run_folder.write_start(state.folder, recipe, task, model))
         self.optimizer = DecentralizedOptimizer(
             make_optimizer(recipe, model),
@@ -85,7 +87,8 @@ class ElasticCoordinator(Coordinator):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        state, recipe = self.state, self.recipe
+        state = self.state
+        recipe = self.recipe
         for number in (*ENDING, signal.SIGUSR2):  # `checkpointing()` calls the handler when it has saved
             signal.signal(number, _interrupt)
         checkpointing = self.optimizer.checkpointing(
@@ -117,7 +120,8 @@ class ElasticCoordinator(Coordinator):
 
     def _interval(self, until_meeting: Interval) -> Interval:
         """Yield batches until it is time to log, or there are no more before the meeting."""
-        state, every = self.state, self.recipe.log_every
+        state = self.state
+        every = self.recipe.log_every
         state.measured.begin_step()
         for step, batch in until_meeting:
             if self._follow_first():
@@ -177,7 +181,8 @@ class ElasticCoordinator(Coordinator):
         return evaluate_among_living(self.state.model, self.task, self.learners, part, advance)
 
     def final_measurements(self, heldout: Heldout) -> dict[str, Any]:
-        size, seconds = self.learners.size, self.state.measured.step_seconds
+        size = self.learners.size
+        seconds = self.state.measured.step_seconds
         own = heldout
         if self.recipe.eval_own and size > 1:
             with self._run.busy():
@@ -202,7 +207,8 @@ class ElasticCoordinator(Coordinator):
 
     def _follow_first(self) -> bool:
         """Open the log if this learner has become the first, and return True. Close it if it no longer is."""
-        state, is_first = self.state, self.is_first
+        state = self.state
+        is_first = self.is_first
         if is_first == isinstance(state.log, RunLog):
             return False
         self._close_log()

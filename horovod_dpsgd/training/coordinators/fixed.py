@@ -32,11 +32,13 @@ class FixedCoordinator(Coordinator):
 
     def __init__(self, state: RunState, resume_from: checkpoint.Manifest | None, requests: Requests) -> None:
         super().__init__(state)
-        recipe, learners = self.recipe, self.learners
+        recipe = self.recipe
+        learners = self.learners
         self.algorithm = make_algorithm(recipe, self.task.samples, state.model, learners)
         self.optimizer, self.network = self.algorithm.optimizer, self.algorithm.network(self.network)
         seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation
-        self._requests, self._request = requests, Asked.NOTHING
+        self._requests = requests
+        self._request = Asked.NOTHING
         self._writes_base = recipe.save_frozen and self.is_first
         if resume_from is not None:
             self._resume(resume_from)
@@ -56,7 +58,8 @@ class FixedCoordinator(Coordinator):
 
     def _end_of_interval(self) -> int:
         """Return the next step after which something is logged, evaluated or saved."""
-        recipe, step = self.recipe, self.state.step
+        recipe = self.recipe
+        step = self.state.step
         intervals = [every for every in (recipe.log_every, recipe.eval_every, recipe.checkpoint_every) if every]
         return min(self.state.total_steps, *(step - step % every + every for every in intervals))
 
@@ -83,7 +86,8 @@ class FixedCoordinator(Coordinator):
 
     def take_losses(self) -> tuple[Sequence[int], list[float], dict[str, float]]:
         state = self.state
-        steps, self._logged = range(self._logged, state.step), state.step
+        steps = range(self._logged, state.step)
+        self._logged = state.step
         sums, times = state.measured.take_losses(steps.start, steps.stop)
         with state.measured.waiting():  # a learner that ran ahead waits here, and not in a step
             losses = self.learners.mean(sums).tolist()  # a step has as many parts as there are learners
@@ -131,7 +135,8 @@ class FixedCoordinator(Coordinator):
                 raise Interrupted(next(filter(None, self.learners.gather(self._requests.by_signal))))
 
     def _save(self) -> None:
-        state, learners = self.state, self.learners
+        state = self.state
+        learners = self.learners
         state.best.wait()  # a run that resumes from here does not repeat the evaluation
         saved = {"algorithm": self.algorithm.state_dict(), **state.state_dict()}
         base = learners.patient().by_first(partial(model_folder.base_weights, state.folder, state.model))
@@ -139,11 +144,13 @@ class FixedCoordinator(Coordinator):
         self._writes_base = False
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
         is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
-        folder, keep = state.folder / "checkpoints", self.recipe.keep
+        folder = state.folder / "checkpoints"
+        keep = self.recipe.keep
         checkpoint.save(folder, state.step, saved, learners, keep, self.task.known_by(), is_temporary)
 
     def _resume(self, manifest: checkpoint.Manifest) -> None:
-        state, learners = self.state, self.learners
+        state = self.state
+        learners = self.learners
         state.check_resume(str(manifest.folder), manifest.step, manifest.data)
         if manifest.learners != learners.size:
             saved = checkpoint.load_mean(manifest, learners)
@@ -196,7 +203,8 @@ class LockstepCoordinator(FixedCoordinator):
             yield self._interval(batches)
 
     def _interval(self, batches: Iterator[tuple[int, Batch]]) -> Interval:
-        state, end = self.state, self._end_of_interval()
+        state = self.state
+        end = self._end_of_interval()
         self._request = Asked.NOTHING
         while state.step < end and not self._request:
             state.measured.begin_step()
@@ -219,7 +227,8 @@ class CounterCoordinator(FixedCoordinator):
         self._counter.free()
 
     def intervals(self) -> Iterator[Interval]:
-        batches, pace = self._batches(self._unclaimed_parts()), Pace(SYNC_SECONDS)
+        batches = self._batches(self._unclaimed_parts())
+        pace = Pace(SYNC_SECONDS)
         while not self.state.is_at_end:
             yield self._interval(batches, pace)
 

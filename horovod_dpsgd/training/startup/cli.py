@@ -78,7 +78,8 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
             recipe.check_launcher(learners.group.uses_mpi)
         hardware.use_threads(replace(learners, stall_timeout=recipe.stall_timeout))
 
-    learners, requests = replace(learners, stall_timeout=recipe.stall_timeout), Requests()
+    learners = replace(learners, stall_timeout=recipe.stall_timeout)
+    requests = Requests()
     with nullcontext() if is_elastic() else requests.listening():  # there `checkpointing()` handles the signals
         with _preparing(learners.fixed_group):
             trainer = prepare(args, recipe, tasks[recipe.task], learners, requests)

@@ -81,7 +81,8 @@ def choose(recipe: Recipe, learners: Learners, make_task: Callable[[Recipe], Tas
 
 def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
     """Set the least `accumulate` with which a step fits every rank's GPU, or return why there is none. Collective."""
-    ranks, needed = learners.fixed_group.patient(), []
+    ranks = learners.fixed_group.patient()
+    needed = []
     kernels.configure(recipe.fast_kernels)
     if failure := failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners):
         may_help = "OutOfMemoryError" in failure and not recipe.auto_accumulate

@@ -36,13 +36,16 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
 
 def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
     """Load the mean weights of a run. The rows of its output layer follow the names of their classes."""
-    saved, own = saved_model.load([place]), model.state_dict()
+    saved = saved_model.load([place])
+    own = model.state_dict()
     if different := own.keys() ^ (saved.weights | saved.left_out).keys():
         raise ModelError(f"init_from: {place} is of another model, since only one of them has {min(different)}")
-    base, classes = list(saved.left_out), []
+    base = list(saved.left_out)
+    classes = []
     if saved.run:
         task.check_init_from(saved.run / model_folder.FOLDER)
-        base, classes = model_folder.base_weights(saved.run, model), model_folder.saved_classes(saved.run)
+        base = model_folder.base_weights(saved.run, model)
+        classes = model_folder.saved_classes(saved.run)
     # An exported adapter names its base, so that must not be replaced by another
     trained_with = saved.left_out | frozen_base.fingerprints(saved.weights, saved.weights.keys() & base)
     frozen_base.check({name: trained_with[name] for name in base}, frozen_base.fingerprints(own, base))

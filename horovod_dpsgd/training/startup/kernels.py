@@ -27,11 +27,14 @@ def full_precision() -> Iterator[None]:
     if not _has_enabled_tf32:
         yield
         return
-    of_convolutions, cudnn.allow_tf32, matmul.allow_tf32 = cudnn.allow_tf32, False, False
+    of_convolutions = cudnn.allow_tf32
+    cudnn.allow_tf32 = False
+    matmul.allow_tf32 = False
     try:
         yield
     finally:
-        cudnn.allow_tf32, matmul.allow_tf32 = of_convolutions, True
+        cudnn.allow_tf32 = of_convolutions
+        matmul.allow_tf32 = True
 
 
 def gains_from_amp() -> bool:

@@ -22,7 +22,8 @@ def least_accumulate(recipe: Recipe, task: Task, ranks: int) -> int:
     if recipe.freeze_batch_norm:
         batch_norm.freeze(model)
     network = cast(nn.Module, torch.compile(model)) if recipe.compile else model
-    copies, samples = _copies_of_weights(recipe, ranks), recipe.batch_size // ranks
+    copies = _copies_of_weights(recipe, ranks)
+    samples = recipe.batch_size // ranks
     _reserved = [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
     batch = to_device(task.largest_batch(samples), "cuda")
     evaluate(model, task, shards=1 if recipe.eval_own else ranks)

@@ -42,7 +42,8 @@ class BestModel:
 
     def __init__(self, run: Path, writes: bool) -> None:
         self.record: Record | None = None
-        self._run, self._writes = run, writes
+        self._run = run
+        self._writes = writes
         self._saved_loss = math.inf
         self._writer = ThreadPoolExecutor(1, "horovod_dpsgd-best")  # so that no partner waits for this disk
         self._writing: list[Future[None]] = []

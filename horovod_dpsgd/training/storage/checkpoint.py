@@ -69,7 +69,8 @@ class Manifest:
         Raises DataError if one cannot be read. That does not show that it is damaged: errors of NFS and Lustre pass.
         """
         for name in sorted(self.files)[share::shares]:
-            path, (size, digest) = self.folder / name, self.files[name]
+            path = self.folder / name
+            (size, digest) = self.files[name]
             try:
                 if path.stat().st_size != size:
                     return f"{name} has {path.stat().st_size} bytes and not {size}"
@@ -184,7 +185,8 @@ def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
     0's. The random state is left out. Every learner reads a part of the files. Raises DataError, on all learners, if
     `read` does on one.
     """
-    ranks, patient = range(learners.rank, manifest.learners, learners.size), learners.patient()
+    ranks = range(learners.rank, manifest.learners, learners.size)
+    patient = learners.patient()
     states = ({key: part for key, part in read(manifest, rank).items() if key != "random"} for rank in ranks)
     means, counts = patient.all_or_none(partial(_means, states), "reading a checkpoint")
     return _nested(_mean_of_means(means, counts, patient))
@@ -208,7 +210,8 @@ def _means(states: Iterable[dict[str, Any]]) -> tuple[dict[Keys, Any], Counter[K
         if isinstance(value, torch.Tensor) and value.is_floating_point():
             counts[keys] += 1
             if counts[keys] > 1:
-                mean, new = means[keys].double(), value.double()
+                mean = means[keys].double()
+                new = value.double()
                 # lerp subtracts, which would turn a mask's -inf into NaN
                 value = torch.where(mean == new, new, mean.lerp(new, 1 / counts[keys])).to(value.dtype)
         elif keys in means:

@@ -162,7 +162,8 @@ def add_usage(run: Path, weights: Path, single_file: bool) -> str:
         path_code = f'folder.removesuffix("-files") + "{weights.suffix}"'
         _copy_files(run / FOLDER, folder)
     else:
-        folder, path_code = weights.parent, f'folder + "/{weights.name}"'
+        folder = weights.parent
+        path_code = f'folder + "/{weights.name}"'
     if _uses_state_dict(code):
         if weights.suffix == ".safetensors":
             code = f"from safetensors.torch import load_file\nstate_dict = load_file({path_code})\n{code}"

@@ -24,8 +24,11 @@ from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
 from horovod_dpsgd.terminal import installed, progress
 from horovod_dpsgd.training.config.recipe import Recipe
 
-CONFIG, METRICS = "config.yaml", "metrics.jsonl"
-RESULT, INTERRUPTED = "result.json", "interrupted.json"  # at most one of them
+CONFIG = "config.yaml"
+METRICS = "metrics.jsonl"
+# At most one of them
+RESULT = "result.json"
+INTERRUPTED = "interrupted.json"
 
 
 class SilentRunLog:
@@ -66,7 +69,9 @@ class RunLog(SilentRunLog):
     ) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self.folder, self._batch_size, self._tokens = folder, recipe.batch_size, tokens
+        self.folder = folder
+        self._batch_size = recipe.batch_size
+        self._tokens = tokens
         self._shown_loss = ""
         write_whole(folder / CONFIG, recipe.text())
         (folder / INTERRUPTED).unlink(missing_ok=True)

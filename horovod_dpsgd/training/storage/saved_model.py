@@ -89,8 +89,10 @@ def _is_best(path: Path) -> bool:
 
 
 def _best(path: Path) -> SavedModel:
-    state, run = peek(path), run_around(path)
-    step, loss = state["record"]["step"], state["record"]["loss"]
+    state = peek(path)
+    run = run_around(path)
+    step = state["record"]["step"]
+    loss = state["record"]["loss"]
     origin = f"the best model, after step {step} (held-out loss {loss:.4f})"
     return SavedModel(frozen_base.saved(run) | state["model"], state.get("left_out", {}), step, run, origin)
 

@@ -138,7 +138,9 @@ def _rebuild_array(module: str) -> Callable[..., np.ndarray]:
         array: np.ndarray = np.empty(0).__reduce__()[0](*arguments)  # type: ignore[operator]
         return array
 
-    rebuild.__module__, rebuild.__name__, rebuild.__qualname__ = module, "_reconstruct", "_reconstruct"
+    rebuild.__module__ = module
+    rebuild.__name__ = "_reconstruct"
+    rebuild.__qualname__ = "_reconstruct"
     return rebuild
 
 

@@ -1,6 +1,5 @@
 """The collective operations among the ranks of an elastic learner."""
 
-
 import pytest
 from conftest import find_program
 
