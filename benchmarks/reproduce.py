@@ -44,7 +44,8 @@ def main() -> None:
     parser = _parser()
     arguments = parser.parse_args(argv)
     arguments.more = more
-    if unknown := set(arguments.names) - EXPERIMENTS.keys() - {"list"}:
+    unknown = set(arguments.names) - EXPERIMENTS.keys() - {"list"}
+    if unknown:
         parser.error(f"unknown {', '.join(sorted(unknown))}; known: list, {', '.join(EXPERIMENTS)}")
     if "list" in arguments.names:
         print(listing(REPOSITORY / "results"))

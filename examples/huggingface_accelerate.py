@@ -32,7 +32,8 @@ model = torch.nn.Sequential(
 )
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
 model, optimizer, training, evaluation = accelerator.prepare(model, optimizer, training, evaluation)
-if saved := sorted(folder.glob("step-*")):
+saved = sorted(folder.glob("step-*"))
+if saved:
     accelerator.load_state(saved[-1])
 
 for _epoch, batches in optimizer.epochs(8, training):  # 3: a resumed or new learner continues where the job is

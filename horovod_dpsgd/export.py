@@ -61,7 +61,8 @@ def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, r
     single_file = not output.is_dir() and output.suffix[1:2].isalpha()  # adapter-v1.5 is a folder, but not model.h5
     if run and not single_file:
         output, keys = model_folder.copy(run, output)
-        if missing := set(keys.values()) - weights.keys():
+        missing = set(keys.values()) - weights.keys()
+        if missing:
             raise UserError(f"the checkpoint lacks {min(missing)}: resume the run for a step, which saves it")
         weights = model_folder.in_file_layout(run, {name: weights[key] for name, key in keys.items()})
     elif left_out.keys() - weights.keys():

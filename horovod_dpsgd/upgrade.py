@@ -72,7 +72,8 @@ def _to_7(state: State) -> State:
 
 
 def _to_10(state: State) -> State:
-    if (positions := state.get("data_positions")) and not positions.get("ranks"):
+    positions = state.get("data_positions")
+    if positions and not positions.get("ranks"):
         unknown = {"ranks": positions["width"], "has_batch_size": None, "passes": 0}
         state = state | {"data_positions": positions | unknown}
     if "rescaling" not in state:

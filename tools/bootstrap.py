@@ -205,7 +205,8 @@ def install_mpi(mpi: str) -> None:
 
 def set_up_horovod(mpi: str, choice: str | None) -> None:
     """Install the chosen build. If one for GPUs fails, say why, and install the one for CPUs."""
-    if gpu_variables := choose_gpu_variables(choice):
+    gpu_variables = choose_gpu_variables(choice)
+    if gpu_variables:
         name = horovod_name(mpi, gpu_variables)
         reason = STAMPS / f"{name}.failed"  # or every `make` would take minutes to fail again
         if choice:
@@ -311,7 +312,8 @@ def assemble_cuda_toolkit(folder: Path) -> dict[str, str]:
 
     Only the build needs `folder`. Afterwards Horovod shares the CUDA runtime and the NCCL that PyTorch has loaded.
     """
-    if not (major := installed_cuda()):
+    major = installed_cuda()
+    if not major:
         raise Failed("this build of PyTorch has no CUDA")
     toolkit = home = folder / "nvidia" / f"cu{major}"
     if major >= 13:
@@ -323,7 +325,8 @@ def assemble_cuda_toolkit(folder: Path) -> dict[str, str]:
         for part in ("include", "lib"):
             (home / part).mkdir(parents=True, exist_ok=True)
             for installed in VENV.glob(f"lib/python3*/site-packages/nvidia/{package}/{part}/*"):
-                if not (link := home / part / installed.name).exists():
+                link = home / part / installed.name
+                if not link.exists():
                     link.symlink_to(installed)
     # Wheels cannot hold links, so they lack these names, which nvcc and CMake look for
     links = {"lib64": "lib", "lib/libcudart.so": f"libcudart.so.{major}", "lib/libnccl.so": "libnccl.so.2"}
@@ -341,7 +344,8 @@ def assemble_cuda_toolkit(folder: Path) -> dict[str, str]:
 def system_toolkit(major: int) -> Path:
     """Return the folder of this machine's toolkit for a major version of CUDA."""
     for path in (f"{os.environ.get('CUDA_HOME', '/usr/local/cuda')}/bin", None, f"/usr/local/cuda-{major}/bin"):
-        if (nvcc := shutil.which("nvcc", path=path)) and f"release {major}." in output_of([nvcc, "--version"]):
+        nvcc = shutil.which("nvcc", path=path)
+        if nvcc and f"release {major}." in output_of([nvcc, "--version"]):
             home = Path(nvcc).resolve().parents[1]
             return next(home.glob("targets/*/bin"), home / "bin").parent  # conda has its headers only in the former
     raise Failed(f"this PyTorch needs the nvcc of CUDA {major}: put it on PATH (module load cuda?), or set CUDA_HOME")
@@ -445,7 +449,8 @@ def cause(output: str) -> str:
     output = re.sub(r"CMake Error at .*:\n\s*", "CMake Error: ", output)  # its reason is in the next line
     lines = [line.strip() for line in output.splitlines() if line.strip()]
     for pattern in (r"No space left", r"fatal error:|: error:|nvcc fatal", r"CMake Error", r"^(ERROR|error):|Error:"):
-        if matches := [line for line in lines if re.search(pattern, line)]:
+        matches = [line for line in lines if re.search(pattern, line)]
+        if matches:
             return matches[0]
     return lines[-1] if lines else "no output"
 

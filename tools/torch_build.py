@@ -41,9 +41,11 @@ def query(field: str) -> list[float]:
 def obstacle(cuda: int) -> str | None:
     """Return why PyPI's build for this CUDA cannot use all GPUs, or None if nothing speaks against it."""
     driver, capability = NEEDS[cuda]
-    if (found := min(query("compute_cap"), default=capability)) < capability:
+    found = min(query("compute_cap"), default=capability)
+    if found < capability:
         return f"PyTorch for CUDA {cuda} needs compute capability {capability}, but a GPU has {found}"
-    if (found := min(query("driver_version"), default=driver)) < driver:
+    found = min(query("driver_version"), default=driver)
+    if found < driver:
         return f"PyTorch for CUDA {cuda} needs NVIDIA's driver {driver}, but this machine has {int(found)}"
     return None
 

@@ -66,15 +66,18 @@ class SpeechModel(TrainedModel):
             task.levels = {}  # they are of held-out frames
         data, summary, figures, *_ = super().evaluate_task(task, learners, part)
         trained_on = 0
-        if prepared := task.prepared:
+        prepared = task.prepared
+        if prepared:
             name = part if part == "train" else prepared.scored
             if name == "test":
                 data = f"the test part of {task.data}"
             if self.record:
                 trained_on = count_among(prepared.digests(name), self.record.train.digests)
-            if unknown := int(prepared.counts(name)[self._targets.outputs_for(prepared) == UNKNOWN].sum()):
+            unknown = int(prepared.counts(name)[self._targets.outputs_for(prepared) == UNKNOWN].sum())
+            if unknown:
                 data += f"; loss and frame error leave out {unknown:,} frames in states that the model lacks"
-            if skipped := sum(prepared.manifest.parts[name].skipped.values()):
+            skipped = sum(prepared.manifest.parts[name].skipped.values())
+            if skipped:
                 data += f"; {skipped:,} utterances could not be prepared, and are not scored ({name}/skipped.tsv)"
             figures |= {"unknown_frames": unknown, "skipped_utterances": skipped}
             if prepared.manifest.is_from_audio:
@@ -181,7 +184,8 @@ class SpeechModel(TrainedModel):
             task = SpeechTask(self.recipe, may_fetch=False)
         except UserError as error:
             raise DataError(f"{problem}: {error}") from error
-        if (trained_on := saved_model.data_fingerprint(self.run)) and not task.continues(trained_on):
+        trained_on = saved_model.data_fingerprint(self.run)
+        if trained_on and not task.continues(trained_on):
             raise DataError(f"{problem}, which holds other data now")
         return task
 

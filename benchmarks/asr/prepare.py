@@ -97,7 +97,8 @@ def from_audio(args: argparse.Namespace) -> Manifest:
         if (args.output / audio.MADE_FOR).exists():
             candidates = [{name: parts[name] for name in PARTS}] if "test" in parts else []
             candidates += [corpora.earlier_split(args.train, args.heldout_fraction)] if args.heldout_fraction else []
-            if begun := next((each for each in candidates if audio.was_begun(args.output, each, settings)), None):
+            begun = next((each for each in candidates if audio.was_begun(args.output, each, settings)), None)
+            if begun:
                 say(f"{args.output} keeps the split that it was begun with")
                 parts = begun
         corpora.check_audio(parts)

@@ -36,7 +36,8 @@ class PhoneRecognizer:
         mels = features.log_mel(features.read_audio(path, rate, excerpt), rate)
         if not len(mels):
             raise DataError(f"{path} is shorter than one frame")
-        if (zeros := pauses.digital_silence(mels)).all():  # normalization would turn it into average speech
+        zeros = pauses.digital_silence(mels)
+        if zeros.all():  # normalization would turn it into average speech
             return []
         if not self._settings.get("has_digital_silence"):
             mels = mels[~zeros]

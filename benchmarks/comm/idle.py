@@ -32,7 +32,8 @@ SWAPS = 5
 
 
 def main() -> None:
-    if reason := why_not():
+    reason = why_not()
+    if reason:
         sys.exit(reason)
     job = shlex.join([*mpirun_on("host1:1,host2:1", 2), sys.executable, str(Path(__file__).resolve())])
     for control, restarts in [("cubic", 1), ("cubic", 0), ("bbr", 1)]:

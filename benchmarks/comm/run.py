@@ -69,7 +69,8 @@ def main() -> None:
 def _copy_lines(jobs: Sequence[Job], source: Path, target: Path) -> None:
     target.mkdir(parents=True, exist_ok=True)
     for job in jobs:
-        if (file := source / f"{job.name}.jsonl").exists():
+        file = source / f"{job.name}.jsonl"
+        if file.exists():
             shutil.copy(file, target)
 
 
@@ -83,7 +84,8 @@ def _run(job: Job, folder: Path, quick: bool, again: bool) -> bool:
     partial = folder / f"{job.name}.partial"
     partial.unlink(missing_ok=True)
     status = 0
-    if (reason := _why_impossible(job, folder)) is None:
+    reason = _why_impossible(job, folder)
+    if reason is None:
         print(f"\n{job.name}: {job.shown(quick)}", flush=True)
         env = environment()
         env["PYTHONPATH"] += os.pathsep + str((folder / "peers").resolve())

@@ -37,10 +37,12 @@ def load_or_create(folder: Path, find: Callable[[], Found | None], make: Callabl
     If several processes call this together, one runs `make` and the others wait. Raises DataError as `locked` does,
     and if `find` returns None after `make`.
     """
-    if (data := find()) is not None:
+    data = find()
+    if data is not None:
         return data
     with locked(folder, writing):
-        if (data := find()) is None:  # another process may have made it in the meantime
+        data = find()
+        if data is None:  # another process may have made it in the meantime
             make()
             data = find()
     if data is None:

@@ -58,7 +58,8 @@ def _files(request: Request, is_note: Callable[[Path], bool]) -> Iterator[Path]:
         notes = []
         found = walk(root, lambda error: request.skip(f"{error.filename} cannot be read ({error.strerror})"), _by_name)
         for name in (folder + name for folder, name in found if not is_litter(name)):
-            if not os.path.isfile(path := root / name):  # reading a pipe would never end
+            path = root / name
+            if not os.path.isfile(path):  # reading a pipe would never end
                 request.skip(f"{path} is not a file")
             elif is_note(path):
                 notes.append(name)
@@ -102,7 +103,8 @@ def _in_table(table: Path, columns: Columns, listing: Listing, request: Request)
     scope = listing.scope(table)
     split = "test" if "submission" in table.name.lower() else splits.named_in(table.name)
     searched = [split] if split else ["train", *splits.HELD_OUT]  # each may have a file 1.jpg
-    if is_packed := tables.holds_files(table, column):
+    is_packed = tables.holds_files(table, column)
+    if is_packed:
         others = [name for name in columns.header(table) if not tables.holds_files(table, name)]
         unpacked = enumerate(unpacking.records(table, column, others), 1)
         rows: Iterator[tuple[str, dict[str, Any]]] = ((f"{table}, row {number}", cells) for number, cells in unpacked)

@@ -53,7 +53,8 @@ class OwnNetwork:
             self._warn_of_changes(recipe.stored_run / model_folder.FOLDER / SOURCES)
 
     def _bind(self, sizes: dict[str, int], options: dict[str, Any]) -> dict[str, Any]:
-        if clashing := sizes.keys() & options.keys():
+        clashing = sizes.keys() & options.keys()
+        if clashing:
             raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
         with self._code.explaining(f"it may take {', '.join(sizes)}, and must take the model_options"):
             signature = inspect.signature(self._code.load())
@@ -90,7 +91,8 @@ class OwnNetwork:
 
     def save_sources(self, folder: Path) -> None:
         for file in self._code.sources():
-            (copy := folder / SOURCES / file).parent.mkdir(parents=True, exist_ok=True)
+            copy = folder / SOURCES / file
+            copy.parent.mkdir(parents=True, exist_ok=True)
             write_whole(copy, (self._code.file.parent / file).read_bytes())
 
     def loading_code(self) -> str:

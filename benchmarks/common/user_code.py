@@ -30,7 +30,8 @@ class UserCode:
             raise self.error("FILE.py:NAME is expected, with an existing file")
         with self.explaining("the file cannot be imported"):
             module = _import(self.file)
-        if not callable(found := getattr(module, self.name, None)):
+        found = getattr(module, self.name, None)
+        if not callable(found):
             own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
             raise self.error(f"the file does not define this function or class (it has {', '.join(own) or 'none'})")
         return found

@@ -114,7 +114,8 @@ class ImageClassifier(TrainedModel):
         batches = ((logits, torch.tensor(labels, device=logits.device)) for logits, labels in classified)
         data_name = f"{samples:,} images from {files.source}"
         evaluation = classification.evaluate(batches, self._classes, data_name, samples, learners)
-        if record := self.record:
+        record = self.record
+        if record:
             return evaluation._replace(trained_on=learners.by_first(lambda: recorded.count_trained_on(record, files)))
         if data_dir and learners.rank == 0:
             say("the run has no record of its training images, so some of them may be among these")
@@ -160,7 +161,8 @@ class ImageClassifier(TrainedModel):
         for batch in decoded_ahead(iter(lambda: list(islice(files, size)), []), view):
             for problem in (image for image, _ in batch if isinstance(image, DataError)):
                 skip(str(problem))
-            if readable := [(image, tag) for image, tag in batch if isinstance(image, Tensor)]:
+            readable = [(image, tag) for image, tag in batch if isinstance(image, Tensor)]
+            if readable:
                 images = torch.stack([image for image, _ in readable]).to(device)
                 yield model(view.normalized(images, channels_last)), [tag for _, tag in readable]
 
@@ -175,7 +177,8 @@ class ImageClassifier(TrainedModel):
 
     @cached_property
     def _classes(self) -> list[str]:
-        if names := model_folder.saved_classes(self.run) or run_folder.read_result(self.run).get("classes"):
+        names = model_folder.saved_classes(self.run) or run_folder.read_result(self.run).get("classes")
+        if names:
             return names
         if self.recipe.task in ("folder", "imagenet", "cifar10") and not self.recipe.synthetic:
             say(f"{self.run} has not stored the names of its classes, so they are numbered in alphabetical order")
@@ -184,7 +187,8 @@ class ImageClassifier(TrainedModel):
 
     @cached_property
     def _preprocessing(self) -> Preprocessing:
-        if (path := self.files / preprocessing.FILE).exists():
+        path = self.files / preprocessing.FILE
+        if path.exists():
             return Preprocessing.read(path)
         # Without that file all follows from the recipe, but for the levels of deep images, which the loading code has
         view = self._synthetic_task().export.preprocessing

@@ -76,7 +76,8 @@ def _report(model: TrainedModel, evaluation: Evaluation, args: argparse.Namespac
     counts = evaluation.confusion
     groups = figures.get("groups") or {}
     print(f"model: {model.saved.origin}\ndata: {evaluation.data}")
-    if classes := {name: group for name, group in groups.items() if group.get("samples")}:
+    classes = {name: group for name, group in groups.items() if group.get("samples")}
+    if classes:
         print(_table(classes))
     print(f"loss {figures['loss']:.4f}, {evaluation.summary}", flush=True)
     if evaluation.trained_on:

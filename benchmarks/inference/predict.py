@@ -52,7 +52,8 @@ def main() -> None:
             raise UserError("predict is one process: start it without a launcher")
         if not (args.paths or args.prompts):
             raise UserError("give a file, a folder or a --prompt")
-        if missing := [path for path in args.paths if not path.exists()]:
+        missing = [path for path in args.paths if not path.exists()]
+        if missing:
             raise DataError(f"{missing[0]} does not exist")
         try:
             _predict(args)

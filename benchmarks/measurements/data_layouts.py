@@ -140,7 +140,8 @@ def main() -> None:
         f"\nWhat a manifest of {args.rows:,} rows adds to a host's first start (shared pages count once):\n",
         markdown(["", "CPU seconds (goal: 30)", "peak MB (goal: 500)"], cost_rows),
     ]
-    print(page := "\n".join(lines))
+    page = "\n".join(lines)
+    print(page)
     if args.output:
         args.output.write_text(f"{page}\n")
 

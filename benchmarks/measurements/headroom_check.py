@@ -92,7 +92,8 @@ def main() -> None:
     p.add_argument("--results", type=Path, default=REPOSITORY / "results/headroom", metavar="DIR")
     args = p.parse_args()
     cases = dict(case.partition("=")[::2] for case in args.cases)
-    if wrong := [name for name, folder in cases.items() if name not in CASES or not folder]:
+    wrong = [name for name, folder in cases.items() if name not in CASES or not folder]
+    if wrong:
         p.error(f"{', '.join(wrong)}: write RECIPE=DIR, with a recipe among {', '.join(CASES)}")
     with exit_on_user_error(p.prog):
         rows = [row for name, folder in cases.items() for row in check(name, folder, args.runs, args.seeds)]

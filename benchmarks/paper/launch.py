@@ -141,7 +141,8 @@ def check_same_settings(run: Run, script: str, learners: int, argv: Sequence[str
         free = free | {"accumulate"}
     settings = shaping(recipe.model_dump(mode="json"), free) | {"learners": learners}
     made = shaping(run.config, free) | {"learners": run.ranks}
-    if changed := [key for key in settings if settings[key] != made[key]]:
+    changed = [key for key in settings if settings[key] != made[key]]
+    if changed:
         differences = ", ".join(f"{key} {made[key]!r}, now {settings[key]!r}" for key in changed)
         raise UserError(
             f"the run in {run.folder} was made with {differences}: give the same arguments for runs (after --), name "

@@ -82,7 +82,8 @@ def _merge(path: Path, setup: Point, points: Sequence[Point]) -> dict[str, Point
     """Merge all results into one file, those of `points` first. Raises UserError if one of these is missing."""
     try:
         done = _read(path, setup)
-        if absent := sum(_key(point) not in done for point in points):
+        absent = sum(_key(point) not in done for point in points)
+        if absent:
             raise UserError(
                 f"{absent} of {len(points)} points are not in {path.parent}, which all learners must see: give another "
                 "--output, or the same again to measure them"

@@ -137,7 +137,8 @@ def _report(outcomes: Outcomes) -> Iterator[str]:
 
     yield f"{EXPLAINED} Median and range over seeds."
     yield outcomes.table(row)
-    if missing := len(outcomes.runs) - len(outcomes.done):
+    missing = len(outcomes.runs) - len(outcomes.done)
+    if missing:
         yield f"Not run: {missing} of {len(outcomes.runs)} lines of the table."
     yield outcomes.shown(_figure(outcomes), "speed beside SSGD's")
 

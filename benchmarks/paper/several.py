@@ -17,6 +17,7 @@ if __name__ == "__main__":
     for line in Path(file).read_text().splitlines():
         sys.argv = [script, *json.loads(line)]
         runpy.run_path(script, run_name="__main__")
-        if horovod := sys.modules.get("horovod.torch"):
+        horovod = sys.modules.get("horovod.torch")
+        if horovod:
             horovod.shutdown()  # or its background thread keeps running during the next runs
         gc.collect()  # reference cycles would keep this run's model and optimizer in memory during the next runs

@@ -154,7 +154,8 @@ def _figure(rows: Sequence[Row], panels: Mapping[str, tuple[Mapping[str, Point],
     figure, grid = figures.panels(len(panels))
     for axes, (label, (points, cost)) in zip(grid, panels.items(), strict=True):
         for method, marker in zip(METHODS, "sDo*^v<P", strict=True):
-            if own := [runs for cell, runs in rows if cell.method == method]:
+            own = [runs for cell, runs in rows if cell.method == method]
+            if own:
                 x = [statistics.median(cost(points[method.label], runs[0].result["steps"])) for runs in own]
                 _draw(axes, method, marker, x, [[run.heldout_loss for run in runs] for runs in own])
         axes.set(xlabel=label, ylabel="final held-out loss", xscale="log")

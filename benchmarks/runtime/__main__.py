@@ -106,7 +106,8 @@ def _mixing(args: argparse.Namespace) -> None:
     parts = ["# Mixing at scale", MIXING, documents.agreement(names, args.learners, args.per_node)]
     lacking = [mixing_speed.missing(name, args.learners[-1], args.per_node) for name in names]
     parts += [f"Not shown: {reason}." for reason in lacking if reason]
-    if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "distance" in row]:
+    rows = [row for lines in _read(args.measurements or []) for row in lines.rows if "distance" in row]
+    if rows:
         parts += ["## Compared with real training", CONSENSUS, documents.measured_agreement(rows)]
     _publish(args.output / "mixing.md", parts)
     figures.save(plots.mixing_at_scale(names, args.learners, args.per_node), args.output / "mixing")
@@ -115,7 +116,8 @@ def _mixing(args: argparse.Namespace) -> None:
 def _delays(args: argparse.Namespace) -> None:
     topologies = ["matching", "ring", "complete"]
     parts = ["# Delays and waiting", JITTER, documents.jitter(JITTERS, JITTER_LEARNERS, topologies)]
-    if rows := [row for lines in _read(args.measurements or []) for row in lines.rows if "even_seconds" in row]:
+    rows = [row for lines in _read(args.measurements or []) for row in lines.rows if "even_seconds" in row]
+    if rows:
         parts += ["## Compared with real learners", WAITING, documents.measured_waiting(rows)]
     parts += [f"## One of {DELAY_LEARNERS} learners is delayed once by {DELAY_STEPS:g} steps", DELAY]
     parts.append(documents.delay(DELAY_LEARNERS, DELAY_STEPS, STEPS_AFTER))
@@ -135,7 +137,8 @@ def _publish(file: Path, paragraphs: list[str]) -> None:
 
 def numbers_of_learners(text: str) -> tuple[int, ...]:
     """Parse "2..64", the powers of two in that range, or a list such as "6,12,24"."""
-    if match := re.fullmatch(r"(\d{1,7})\.\.(\d{1,7})", text):
+    match = re.fullmatch(r"(\d{1,7})\.\.(\d{1,7})", text)
+    if match:
         first = int(match[1])
         last = int(match[2])
         numbers = tuple(2**k for k in range(21) if first <= 2**k <= last)

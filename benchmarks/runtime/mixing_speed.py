@@ -40,7 +40,8 @@ def contraction(name: str, n: int, per_node: int = 1) -> float:
     per_node: learners per node, for `hierarchical`. Raises ValueError for an unknown topology, and for more than
     `EXACT_UP_TO` learners without a closed form.
     """
-    if (eigenvalues := _eigenvalues(name, n, per_node)) is not None:
+    eigenvalues = _eigenvalues(name, n, per_node)
+    if eigenvalues is not None:
         return float(eigenvalues.max(initial=0.0))
     if name == Exponential.name and n & (n - 1) == 0:
         return 1 - 1 / math.log2(n)  # a step removes the differences along one of log2(n) dimensions
@@ -57,7 +58,8 @@ def spread(name: str, n: int, per_node: int = 1) -> float:
 
     It is 0 for one learner. A learner's last update is not mixed yet, and adds 1 - 1/n for any topology.
     """
-    if (eigenvalues := _eigenvalues(name, n, per_node)) is not None:
+    eigenvalues = _eigenvalues(name, n, per_node)
+    if eigenvalues is not None:
         # in each direction, the noise of past steps adds up to a geometric series
         return float(np.sum(1 / (1 - eigenvalues))) / n
     if name == Exponential.name and n & (n - 1) == 0:
@@ -86,7 +88,8 @@ def _eigenvalues(name: str, n: int, per_node: int) -> np.ndarray | None:
 def _create(name: str, n: int, per_node: int) -> Topology:
     """Return the topology, for which matrices are computed. Raises ValueError for too many learners."""
     if n > EXACT_UP_TO:
-        if reason := missing(name, n, per_node):
+        reason = missing(name, n, per_node)
+        if reason:
             raise ValueError(reason)
         equal = f"nodes of {per_node} each" if name == Hierarchical.name else "a power of two"
         raise ValueError(f"no closed form for {name} of {n} learners: take {equal}, or {EXACT_UP_TO} or fewer")

@@ -87,7 +87,8 @@ def main() -> int:
     for number in SIGNALS:
         signal.signal(number, lambda number, _frame: received.append(signal.Signals(number)))
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # as under nohup, the learners inherit this
-    args = _parse_arguments(parser := _parser())
+    parser = _parser()
+    args = _parse_arguments(parser)
     if args.hosts or args.attach:
         return _remote_job(parser, args).supervise(received)
     _complete(parser, args)
@@ -111,7 +112,8 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
     while slots:
         time.sleep(POLL_INTERVAL)
         while received:
-            if (number := received.pop(0)) in STOPPING:
+            number = received.pop(0)
+            if number in STOPPING:
                 _stop(slots, STOPPING[number], args.grace)
                 return 128 + number
             for slot in slots:
@@ -320,14 +322,16 @@ def _complete(p: OneLineParser, args: argparse.Namespace) -> None:
     args.ranks_per_learner = args.ranks_per_learner or 1
     if args.places == args.learners:
         args.first_place = args.first_place or 0
-    if (most := max((args.first_place or 0) + args.learners, args.min_learners or 0, args.quorum or 0)) > args.places:
+    most = max((args.first_place or 0) + args.learners, args.min_learners or 0, args.quorum or 0)
+    if most > args.places:
         p.error(f"{most} learners do not fit into {args.places} places")
     if not args.meet and (args.listen or args.advertise or args.places > args.learners):
         p.error("--listen, --advertise and more --places than --learners are for several hosts, which need --meet")
     args.command = _command(p, args)
     if args.events and (args.events.is_dir() or not os.access(args.events.parent, os.W_OK)):
         p.error(f"--events: {args.events} cannot be written")
-    args.done = Path(done).absolute() if (done := os.environ.get("DPSGD_DONE")) else None  # shared with other hosts
+    done = os.environ.get("DPSGD_DONE")
+    args.done = Path(done).absolute() if done else None  # shared with other hosts
     if args.done and not os.access(args.done.parent, os.W_OK):
         p.error(f"DPSGD_DONE: no file can be created in {args.done.parent}")
     try:

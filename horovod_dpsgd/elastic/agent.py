@@ -79,13 +79,16 @@ def delete_secrets(job: str) -> None:
 
 
 def main() -> int:
-    if not (line := sys.stdin.readline()):  # a check that this host can run an agent
+    line = sys.stdin.readline()
+    if not line:  # a check that this host can run an agent
         return 0
     request = LaunchRequest(**json.loads(line))
     try:
-        (folder := job_folder(request.job)).mkdir(0o700, parents=True, exist_ok=True)
+        folder = job_folder(request.job)
+        folder.mkdir(0o700, parents=True, exist_ok=True)
         state = os.open(folder / f"host-{request.position}.state", os.O_RDWR | os.O_CREAT, 0o600)
-        (log := folder / f"host-{request.position}.log").touch()
+        log = folder / f"host-{request.position}.log"
+        log.touch()
         if request.may_start and _exit_status(state) in PREEMPTED:
             _start_detached(request, state, log)
     except (OSError, MachineError) as error:
@@ -170,7 +173,8 @@ def _start_detached(request: LaunchRequest, state: int, log: Path) -> None:
 def _report_replaced_variables(request: LaunchRequest) -> None:
     """Name the variables that this host's login sets to other values. The values may be tokens, and are not shown."""
     differing = (name for name, value in request.variables.items() if os.environ.get(name, value) != value)
-    if names := sorted(name for name in differing if name not in request.named and not SHELL_VARIABLES.fullmatch(name)):
+    names = sorted(name for name in differing if name not in request.named and not SHELL_VARIABLES.fullmatch(name))
+    if names:
         say(
             f"forwarded variables replace this host's own {', '.join(names)}. To keep the host's value, start the job "
             f"with `env -u {names[0]}`. To confirm the forwarded one, pass -x {names[0]}"
@@ -187,7 +191,8 @@ def network_options(request: LaunchRequest) -> list[str]:
     others = [other for other in request.addresses if other != name and not is_loopback(resolve(other))]
     meet = [options.Address(other, request.port) for other in others[:RENDEZVOUS_HOSTS]]
     own = options.own_address([*meet, options.Address(name, request.port)], None)
-    is_behind_nat = (public := resolve(name)) and not options.is_own(public)
+    public = resolve(name)
+    is_behind_nat = public and not options.is_own(public)
     words = [f"--meet={','.join(map(str, [*meet, options.Address(own, request.port)]))}"]
     return [*words, f"--advertise={public}"] if is_behind_nat else words
 

@@ -34,7 +34,8 @@ def first_slots(slots: dict[str, int], processes: int) -> dict[str, int]:
         raise UserError(f"-np {processes} is more than the {sum(slots.values())} slots of the hosts: write HOST:SLOTS")
     taken: dict[str, int] = {}
     for name, number in slots.items():
-        if left := processes - sum(taken.values()):
+        left = processes - sum(taken.values())
+        if left:
             taken[name] = min(number, left)
     return taken
 

@@ -72,7 +72,8 @@ class LearnerProcesses:
                 command = [sys.executable, "-m", "horovod_dpsgd.elastic.store"]
                 self._processes.append(launching.start(command, SIGNALS, stdin=self._listener, start_new_session=True))
             self.needs_store = True
-        if (failed := [process for process in self._processes if process.poll()]) and not self.status:
+        failed = [process for process in self._processes if process.poll()]
+        if failed and not self.status:
             first = min(failed, key=lambda process: process.returncode == 1)  # 1 may follow from another rank's exit
             self.status = first.returncode
             self.pid = first.pid

@@ -47,12 +47,14 @@ def create_job(args: argparse.Namespace, port: int) -> str:
     """
     slots: dict[str, int] = args.hosts
     ranks = args.ranks_per_learner or (math.gcd(*slots.values()) if len(slots) > 1 else 1)
-    if uneven := [name for name in slots if slots[name] % ranks]:
+    uneven = [name for name in slots if slots[name] % ranks]
+    if uneven:
         raise UserError(f"--ranks-per-learner {ranks} does not divide the {slots[uneven[0]]} slots of {uneven[0]}")
     learners = {name: number // ranks for name, number in slots.items()}
     places = sum(learners.values())
     job = time.strftime("%m%d-%H%M-") + secrets.token_hex(3)
-    if (needed := max(args.min_learners or places, args.quorum or 1)) > places:
+    needed = max(args.min_learners or places, args.quorum or 1)
+    if needed > places:
         raise UserError(f"{needed} learners do not fit into {places} places: a learner has {ranks} rank(s)")
     variables = _forwarded_variables(args.variables)
     variables["DPSGD_SECRET"] = options.read_secret(args.secret_file) or secrets.token_hex()
@@ -74,7 +76,8 @@ def create_job(args: argparse.Namespace, port: int) -> str:
         own_variables = gpus if routes[name].is_local else {}
         request = LaunchRequest(job, addresses, index, port, own + words, own_variables, named=named)
         hosts.append({"name": name, "learners": learners[name], "command": commands[name], "request": request})
-    (folder := job_folder(job)).mkdir(0o700, parents=True)
+    folder = job_folder(job)
+    folder.mkdir(0o700, parents=True)
     (folder / SECRET).write_text(variables["DPSGD_SECRET"])
     (folder / VARIABLES).write_text(json.dumps(variables))
     plan = {"hosts": hosts, "has_min_learners": bool(args.min_learners), "needed": needed}
@@ -112,7 +115,8 @@ def _check_hosts(commands: dict[str, list[str]], learners: dict[str, int], neede
     with ThreadPoolExecutor(len(commands)) as pool:
         results = zip(commands, pool.map(_why_unusable, commands.values()), strict=True)
     problems = {name: problem for name, problem in results if problem}
-    if (left := sum(number for name, number in learners.items() if name not in problems)) < needed:
+    left = sum(number for name, number in learners.items() if name not in problems)
+    if left < needed:
         advice = f" (--min-learners {left} allows a start without {', '.join(problems)})" if left else ""
         raise MachineError("; ".join(f"{name} {problem}" for name, problem in problems.items()) + advice)
 
@@ -126,7 +130,8 @@ def _why_unusable(command: list[str]) -> str | None:
     except subprocess.TimeoutExpired:
         return None
     if done.returncode == CONNECTION_LOST:
-        return f"cannot be used: {refusal}" if (refusal := ssh.refusal(done.stderr)) else None
+        refusal = ssh.refusal(done.stderr)
+        return f"cannot be used: {refusal}" if refusal else None
     last_line = done.stderr.strip().rpartition("\n")[2]
     return f"cannot start: {last_line}. {SAME_PATHS}" if done.returncode > 0 else None
 

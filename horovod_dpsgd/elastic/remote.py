@@ -120,7 +120,8 @@ class Host:
             self.process = None
             file.seek(0)
             errors = file.read().translate(None, agent.STARTING + agent.TRAINING).decode(errors="replace")
-        if refusal := ssh.refusal(errors):
+        refusal = ssh.refusal(errors)
+        if refusal:
             self._avoids_master = False  # with two-factor logins it is the only way in
         return CONNECTION_LOST if status < 0 else status, refusal or errors.strip().rpartition("\n")[2]
 
@@ -165,7 +166,8 @@ class RemoteJob:
         """Return the job's exit status. received: the signals that this process gets."""
         while self._hosts:
             while received:
-                if (number := received.pop(0)) == signal.SIGINT == self._stopped_by:
+                number = received.pop(0)
+                if number == signal.SIGINT == self._stopped_by:
                     return 128 + number
                 self._follow_signal(number)
             self._call_off_refused_start()
@@ -187,7 +189,8 @@ class RemoteJob:
         for host in self._hosts:
             if not host.process and (self._is_ending or time.monotonic() >= host.retry_at):
                 host.connect(None if self._is_ending else self._variables)
-        for host in (connected := [host for host in self._hosts if host.process]):
+        connected = [host for host in self._hosts if host.process]
+        for host in connected:
             self._instruct(host)
         readable = select.select(connected, [], [], POLL_INTERVAL)[0]
         self._notice_stop()  # before a host's end is taken for a preemption

@@ -83,7 +83,8 @@ def give(search: Search) -> None:
     seen = _findings(search)
     verdict, reason = advice(seen, runs.options.over)
     for algo in ALGORITHMS:  # the cause may be a fault of the script
-        if last_line := next((run.gave_up for run in search.seen[algo][0].values() if run.gave_up), None):
+        last_line = next((run.gave_up for run in search.seen[algo][0].values() if run.gave_up), None)
+        if last_line:
             reason += f' At your learning rate a run of {algo.upper()} stopped with "{last_line}".'
     paragraph = f"{reason} {_certainty(search, asks_to_act=seen.learns and verdict != 'leave')}"
     values = asdict(runs.options) | runs.facts | {
@@ -167,10 +168,12 @@ def _column(search: Search, algo: str) -> dict[str, str]:
     cells = {"": algo.upper(), PHRASES[search.runs.options.over][2]: f"{stable} ({fails})"}
     cells[f"training loss at yours, {at[0]}"] = f"{training[0]:.4g}"
     for name, losses in (("training", training), ("held-out", heldout)):
-        if rungs := [rung for rung in seen if all(search.stable(algo, rung)) and math.isfinite(losses[rung])]:
+        rungs = [rung for rung in seen if all(search.stable(algo, rung)) and math.isfinite(losses[rung])]
+        if rungs:
             best = min(rungs, key=losses.__getitem__)
             cells[f"lowest {name} loss"] = f"{losses[best]:.4g} at {at[best]}"
-    if speeds := _speeds(search, algo):
+    speeds = _speeds(search, algo)
+    if speeds:
         cells["steps per second"] = f"{median(speeds):.3g}"
     return cells
 

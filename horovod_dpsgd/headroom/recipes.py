@@ -52,7 +52,8 @@ class RecipeRuns(ShortRuns):
         options = self.options
         pilot = self._run(PILOT, self._pilot())
         base = Baseline(pilot)
-        if is_model_file(model := pilot.result["model"]):
+        model = pilot.result["model"]
+        if is_model_file(model):
             self._own_model = [f"--set=model={json.dumps(model)}"]
         self._rescales = base.config["optimizer"] != "sgd" and not base.config[RESCALE] and not self._has_chosen()
         self.steps = options.steps or base.warmup + AFTER_WARMUP

@@ -51,7 +51,8 @@ class Search:
 
     def _judge(self, algo: str, rung: int, seed: int) -> bool:
         runs = self.seen[algo].setdefault(rung, {})
-        if is_new := seed not in runs:
+        is_new = seed not in runs
+        if is_new:
             runs[seed] = self.runs.outcome(algo, rung, seed)
         run = runs[seed]
         stable = is_stable(run, rung, *([self.seen[algo]] if self.runs.has_recipe else self.seen.values()))

@@ -223,7 +223,8 @@ class Trial:
 
     def _end_step(self, ref: weakref.ref[DecentralizedOptimizer], end_step: Call, is_updated: bool) -> None:
         end_step(is_updated)
-        if optimizer := ref():
+        optimizer = ref()
+        if optimizer:
             self._note_step(optimizer)
 
     def _note_step(self, optimizer: DecentralizedOptimizer) -> None:

@@ -58,7 +58,8 @@ def _undo(folder: Path) -> None:
                 elif not any(path.iterdir()):
                     path.rmdir()
         for path in sorted(entries):
-            if _is_folder(original := entries[path] / ORIGINAL):
+            original = entries[path] / ORIGINAL
+            if _is_folder(original):
                 path.mkdir(parents=True, exist_ok=True)
             elif os.path.lexists(original) and not _are_equal(original, path):  # others may hold a lock on it
                 path.parent.mkdir(parents=True, exist_ok=True)

@@ -64,6 +64,7 @@ class TokenWeights:
 
     def load(self, folder: Path, rank: int, batch_size: int) -> None:
         """Continue this rank's mean, or else rank 0's. Without either the mean begins anew."""
-        if path := next(filter(Path.exists, (folder / FILE.format(rank=each) for each in (rank, 0))), None):
+        path = next(filter(Path.exists, (folder / FILE.format(rank=each) for each in (rank, 0))), None)
+        if path:
             self.load_state_dict(state := json.loads(path.read_text()))
             self._per_batch *= batch_size / state["batch_size"]

@@ -51,7 +51,8 @@ def _is_outdated(learners: Learners) -> bool:
 
 @functools.lru_cache(maxsize=1)
 def _connect() -> Learners:
-    if is_launched := processes.is_launched() or TORCHRUN in os.environ:
+    is_launched = processes.is_launched() or TORCHRUN in os.environ
+    if is_launched:
         processes.end_with_parent()  # or a learner that computes, or is stopped, would outlive its launcher
     learners = describe(find())
     shutdown.install_handlers(learners.group)

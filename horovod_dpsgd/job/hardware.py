@@ -57,7 +57,8 @@ def _share_of_cpus(learners: Learners) -> int:
 
 def _is_set_by_user(threads: int) -> bool:
     """Return whether the user has chosen PyTorch's number of threads, by OMP_NUM_THREADS or `torch.set_num_threads`."""
-    if wanted := os.environ.get("OMP_NUM_THREADS"):
+    wanted = os.environ.get("OMP_NUM_THREADS")
+    if wanted:
         # PBS sets it, and NCPUS, to the CPUs of a chunk, for each learner of the chunk
         return not ("PBS_JOBID" in os.environ and wanted == os.environ.get("NCPUS"))
     # By itself PyTorch takes all cores that it may use; under mpirun it takes one, if it was built with MKL

@@ -230,7 +230,8 @@ class Learners(Placement):
 
     def _all_to_all(self, payloads: dict[int, torch.Tensor]) -> dict[int, torch.Tensor]:
         """Send bytes to each other learner, and return theirs. The backends need rows of equal length."""
-        longest = self._begin_collective(what := "a mean", max(map(len, payloads.values())))
+        what = "a mean"
+        longest = self._begin_collective(what, max(map(len, payloads.values())))
         sent, received = torch.zeros(2, self.size, longest // 8 + 2, dtype=torch.int64, device="cpu")
         for rank, payload in payloads.items():
             sent[rank, -1] = len(payload)

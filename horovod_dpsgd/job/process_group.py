@@ -77,7 +77,8 @@ def _reach_first_host(learners: Learners) -> str:
     with ExitStack() as stack:
         offer = None
         if learners.rank == 0:
-            family = socket.AF_INET6 if (has_both := socket.has_dualstack_ipv6()) else socket.AF_INET
+            has_both = socket.has_dualstack_ipv6()
+            family = socket.AF_INET6 if has_both else socket.AF_INET
             listener = socket.create_server(("", 0), family=family, dualstack_ipv6=has_both, backlog=socket.SOMAXCONN)
             stack.enter_context(listener)
             offer = [learners.hosts[0], *network.addresses().values()], listener.getsockname()[1]
@@ -87,7 +88,8 @@ def _reach_first_host(learners: Learners) -> str:
         raise MachineError(f"torch.distributed needs TCP, but some ranks reach rank 0 at none of {', '.join(hosts)}")
     # On the first host its name may be that of the loopback device
     own = network.address_towards(host)
-    if address := next(filter(None, [own, *learners.gather(own)]), None):
+    address = next(filter(None, [own, *learners.gather(own)]), None)
+    if address:
         network.choose_interface_for_gloo(address)
     return str(host)
 

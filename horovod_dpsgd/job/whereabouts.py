@@ -253,7 +253,8 @@ class Whereabouts:
 
     def _tell_record(self) -> None:
         with self._lock:
-            if (record := self.record()) != self._told:
+            record = self.record()
+            if record != self._told:
                 self._told = record
                 self._tell(record)
 

@@ -143,7 +143,8 @@ def ignored(model: nn.Module) -> set[int]:
     """Return the ids of the parameters and buffers that DDP was told to ignore: each learner has its own."""
     ids: set[int] = set()
     for module in model.modules():
-        if names := {name.lstrip(".") for name in vars(module).get("_ddp_params_and_buffers_to_ignore", ())}:
+        names = {name.lstrip(".") for name in vars(module).get("_ddp_params_and_buffers_to_ignore", ())}
+        if names:
             ids |= {id(t) for name, t in (*module.named_parameters(), *module.named_buffers()) if name in names}
     return ids
 

@@ -41,7 +41,8 @@ def check_not_unscaled(optimizer: object, inner: Iterable[object]) -> None:
 
 def prefetch(optimizer: object) -> None:
     """Start copying the overflow flag to the host, so that `unscale` need not synchronize the GPU a second time."""
-    if isinstance(found_inf := vars(optimizer).get("found_inf"), Tensor):
+    found_inf = vars(optimizer).get("found_inf")
+    if isinstance(found_inf, Tensor):
         vars(optimizer)["found_inf"] = Readback(found_inf)  # GradScaler deletes the attribute after the step
 
 
@@ -50,7 +51,8 @@ def unscale(optimizer: object, parameters: Iterable[Tensor]) -> bool:
     found_inf = vars(optimizer).get("found_inf", False)
     if found_inf.result() if isinstance(found_inf, Readback) else found_inf:
         return False
-    if (scale := vars(optimizer).get("grad_scale")) is not None:
+    scale = vars(optimizer).get("grad_scale")
+    if scale is not None:
         gradients = [p.grad for p in parameters if p.grad is not None]
         for device in {gradient.device for gradient in gradients}:
             torch._foreach_div_([gradient for gradient in gradients if gradient.device == device], scale.to(device))

@@ -31,7 +31,8 @@ def main() -> None:
         loaded = runs.with_distinct_data(_load(arguments.folders))
     measures = {heading: partial(table.measure, key) for heading, key in runs.task_measures(loaded).items()}
     comparison = table.comparison(loaded, {**measures, "samples": table.samples, "step ms": table.step_milliseconds})
-    if resources := table.resources(loaded):
+    resources = table.resources(loaded)
+    if resources:
         comparison += f"\n\n{resources}"
     data = dict.fromkeys(f"data: {run.result['data']}" for run in loaded)
     print(comparison, "", *data, *(run.note for run in loaded if run.shortfall), sep="\n", flush=True)

@@ -70,7 +70,8 @@ def folders(place: Path, file: str) -> list[Path]:
     expand if DIR exists only as an archive.
     """
     for folder in (place, *place.parents):
-        if archive := opened(path_of(folder)):
+        archive = opened(path_of(folder))
+        if archive:
             paths = [(folder / name).parent for name in archive.names if Path(name).name == file]
             return [path for path in paths if path.is_relative_to(place) or path.match(str(place))]
     return []

@@ -190,7 +190,8 @@ def learning_curves(runs: Sequence[Run]) -> Figure:
 def _learning(settings: Sequence[Setting], title: str) -> list[Panel]:
     """Return panels with the training loss, and one with the held-out error if it was measured during training."""
     panels_ = [Panel(settings, "train_loss", "training loss", title)]
-    if timed := [setting for setting in settings if setting.is_timed]:
+    timed = [setting for setting in settings if setting.is_timed]
+    if timed:
         panels_.insert(0, replace(panels_[0], settings=timed, by_time=True))
     if any(len(run.curve("heldout_error_percent")[0]) > 1 for setting in settings for run in setting.runs):
         panels_.append(Panel(settings, "heldout_error_percent", "held-out error %", title))

@@ -71,7 +71,8 @@ class Run:
     def percent_of_time(self, activity: str) -> float:
         """Return the share of an activity in `time_split`; NaN if that was not measured."""
         seconds = self.result["time_split"] or {}
-        return float(100 * seconds[activity] / total) if (total := sum(seconds.values())) else float("nan")
+        total = sum(seconds.values())
+        return float(100 * seconds[activity] / total) if total else float("nan")
 
     def number(self, key: str) -> float:
         """Return a number of the result; NaN if it is null or missing."""
@@ -169,7 +170,8 @@ def load(folder: Path, may_be_interrupted: bool = False) -> Run:
         if not archive.has(folder / name):
             raise NoRun(f"{folder} holds no finished run: {name} is missing")
     result = _parsed(archive.text(folder / file), str(folder / file))
-    if missing := [key for key in NEEDED if key not in result]:
+    missing = [key for key in NEEDED if key not in result]
+    if missing:
         raise NoRun(f"{folder / file} is not the result of a training run: it lacks {', '.join(missing)}")
     result = upgrade.result(result, folder / file)
     metrics = _metrics(folder / METRICS)

@@ -45,7 +45,8 @@ class Reservations:
         self._reserved = self._step + self._pace.steps
         value = raise_to(LOCKED if self._request else self._reserved)
         if self._request and value < LOCKED:  # this learner has locked it, and chooses the step
-            raise_to(value := LOCKED + max(value, self._step))
+            value = LOCKED + max(value, self._step)
+            raise_to(value)
         while value == LOCKED:  # another learner is about to choose it
             value = raise_to(0)
         self._save_at = max(0, value - LOCKED)

@@ -30,7 +30,8 @@ def wants_ssgd(job: Learners) -> bool:
 
 def choose_members(job: Learners, ranks_per_learner: subgroups.RanksPerLearner) -> list[list[int]]:
     """Return the ranks of each learner. Collective."""
-    if len(set(wanted := job.fixed_group.gather(ranks_per_learner or 1))) > 1:
+    wanted = job.fixed_group.gather(ranks_per_learner or 1)
+    if len(set(wanted)) > 1:
         raise ValueError(f"ranks_per_learner must be the same on all ranks, but they have {wanted}")
     return subgroups.members(job.node_of, ranks_per_learner)
 

@@ -107,7 +107,8 @@ class Reader:
         """A function gets the number of all batches so far. If it has fewer, it gets the position in this pass."""
         if not self._pass_length:
             batches = iter(self.loader(self._taken))
-            if (first := list(islice(batches, 1))) or not self._taken:
+            first = list(islice(batches, 1))
+            if first or not self._taken:
                 return chain(first, batches)
             # A resumed run has not seen where the first pass ended
             self._pass_length = self._taken if self._pass else bisect_left(range(self._taken), True, key=self._is_end)

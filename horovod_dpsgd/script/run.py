@@ -167,7 +167,8 @@ class Run:
         self.replica.refresh()
         self.participant.state_sync.load_state_dict(state, is_for_all)
         self._has_jumped = True
-        if "changes" in (own := state.get(DECENTRALIZED, {})):
+        own = state.get(DECENTRALIZED, {})
+        if "changes" in own:
             self.participant.timing.load_state(own["changes"])
 
     # For `checkpoint.Checkpoint`

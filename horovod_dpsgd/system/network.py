@@ -43,7 +43,8 @@ def reported_speed(name: str) -> int | None:
     with suppress(OSError):  # the driver reports nothing
         _ask_interface(name, SIOCETHTOOL, settings.buffer_info()[0])
     _, low, high = ETHTOOL_CMD.unpack(settings)
-    return speed if (speed := high << 16 | low) > 0 else None
+    speed = high << 16 | low
+    return speed if speed > 0 else None
 
 
 def addresses() -> dict[str, str]:

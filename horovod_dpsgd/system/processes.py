@@ -60,7 +60,8 @@ def call_import_hook() -> None:
 
     A program that starts the script through a shell script has no other way to run code in the learners.
     """
-    if hook := json.loads(os.environ.get(TRIAL_VARIABLE) or "{}").get("on_import"):
+    hook = json.loads(os.environ.get(TRIAL_VARIABLE) or "{}").get("on_import")
+    if hook:
         pkgutil.resolve_name(hook)()
 
 
@@ -108,7 +109,8 @@ def end_with_parent() -> None:
 
 def release_free_memory() -> None:
     """Return the freed parts of the heap to the kernel. glibc keeps those of many tensors, such as a whole state's."""
-    if trim := getattr(ctypes.CDLL(None), "malloc_trim", None):
+    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    if trim:
         trim(0)
 
 

@@ -48,7 +48,8 @@ def lines(path: Path) -> Iterator[str]:
             yield "".join(begun)
             yield from others[:-1]
             begun = [others[-1]]
-    if last := "".join(begun):
+    last = "".join(begun)
+    if last:
         yield last
 
 
@@ -79,7 +80,8 @@ def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
                 raise DataError(f"{path} is a pointer of Git LFS, not the file itself: git lfs pull downloads it")
             if path.suffix.lower() in (".xlsx", ".xls", ".ods") and b"\0" in chunk:
                 raise DataError(f"{path} is a spreadsheet: save it as CSV in UTF-8")
-            if tool := next((tool for mark, tool in PACKED.items() if chunk.startswith(mark)), None):
+            tool = next((tool for mark, tool in PACKED.items() if chunk.startswith(mark)), None)
+            if tool:
                 raise DataError(f"{path} is compressed: unpack it first, with {tool}")
             encoding = next((name for mark, name in MARKS.items() if chunk.startswith(mark)), UTF_8)
             decoder = codecs.getincrementaldecoder(encoding)()

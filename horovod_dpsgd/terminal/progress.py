@@ -116,7 +116,8 @@ class _WholeLines(io.TextIOBase):
         self._begun = time.monotonic()
 
     def write(self, text: str) -> int:
-        if line := text.strip():
+        line = text.strip()
+        if line:
             self._stream.write(f"{line}\n")
             self._stream.flush()
             _WholeLines.written = time.monotonic()

@@ -28,12 +28,14 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
     lines = [f"{coordinator.describe_job()}, device {device.describe(recipe.device)}, {_training(state, coordinator)}"]
     if state.learners.size == 1:
         lines.append("1 learner: nobody to average with (`mpirun -np 4` before the command starts 4)")
-    if (warmup := recipe.warmup_steps(task.samples)) > state.total_steps:
+    warmup = recipe.warmup_steps(task.samples)
+    if warmup > state.total_steps:
         lines.append(
             f"warning: the warm-up has {warmup} steps and the run only {state.total_steps}, so the learning rate ends "
             f"at {state.schedule(state.total_steps - 1):.3g} and never reaches {recipe.lr:g}: lower --warmup"
         )
-    if remark := batch_norm.remark(state.model, recipe, state.learners.size):
+    remark = batch_norm.remark(state.model, recipe, state.learners.size)
+    if remark:
         lines.append(remark)
     if recipe.device == "cuda" and not recipe.amp and not state.step and kernels.gains_from_amp():
         lines.append("this GPU has tensor cores for bfloat16: --amp makes most models faster, and saves memory")

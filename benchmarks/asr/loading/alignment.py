@@ -43,7 +43,8 @@ class Aligner:
     def align(self, sound: np.ndarray, words: tuple[str, ...]) -> Alignment:
         """Align float32 audio [samples] of 16 kHz with its transcript. Raises UnusableUtterance if that fails."""
         entries = {word: words_of(word, self._knows) for word in words}
-        if unknown := [word for word, entry in entries.items() if entry is None]:
+        unknown = [word for word, entry in entries.items() if entry is None]
+        if unknown:
             raise UnusableUtterance("a word not in the dictionary", " ".join(unknown))
         words = tuple(entry for word in words for entry in entries[word] or ())
         if not words:

@@ -47,7 +47,8 @@ def find(entry: str, folder: Path) -> tuple[Path, Excerpt]:
     if not entry.endswith("|"):
         return _in_archive(entry, folder)
     stages = pipelines.parse(entry)
-    if known := _emulate(stages):
+    known = _emulate(stages)
+    if known:
         name, excerpt = known
         path, place = _in_archive(name, folder)
         return path, excerpt if place is WHOLE else replace(excerpt, offset=place.offset)

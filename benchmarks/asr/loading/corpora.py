@@ -79,7 +79,8 @@ def split_of_heldout(heldout: Path) -> str:
 
 def read(folder: Path) -> list[RecordedUtterance]:
     """Return the utterances of a folder that has no manifest. Raises DataError for an unknown layout."""
-    if not (utterances := _without_manifest(folder)):
+    utterances = _without_manifest(folder)
+    if not utterances:
         raise DataError(f"{folder} has an unknown layout, or no utterances: it should hold {LAYOUTS}")
     return utterances
 
@@ -115,7 +116,8 @@ class _Corpus:
     def _read(self, name: str) -> list[RecordedUtterance]:
         if self.has_lists:
             return _reported(speech_commands(self.data).get(name, []), f"{self.data} (Speech Commands, {name})")
-        if found := self._from_tables([name, ""] if name == "train" else [name]):
+        found = self._from_tables([name, ""] if name == "train" else [name])
+        if found:
             return found
         folder = splits.folder_of(name, self.folders)
         found = _without_manifest(folder) if folder else []

@@ -202,10 +202,12 @@ class KaldiPart:
 
         length: T, if an alignment gives it.
         """
-        if not (length := len(self.tables[0][name]) if length is None else length):
+        length = len(self.tables[0][name]) if length is None else length
+        if not length:
             raise UnusableUtterance("no frames")
         streams = self._streams(name, length)
-        if different := [stream for stream, frames in streams.items() if frames.shape[1] != dimensions[stream]]:
+        different = [stream for stream, frames in streams.items() if frames.shape[1] != dimensions[stream]]
+        if different:
             raise UnusableUtterance(f"another dimension in {different[0]}")
         frames = np.concatenate(list(streams.values()), 1)
         if not np.isfinite(frames).all():

@@ -64,7 +64,8 @@ def kaldi_style(folder: Path) -> list[RecordedUtterance]:
         recordings = {name: _segment(name, line, recordings, folder) for name, line in segments.items()}
     if (folder / "utt2spk").exists():
         speakers = {name: normalize_name(speaker) for name, speaker in read_table(folder / "utt2spk").items()}
-        if missing := [name for name in transcripts if not speakers.get(name)]:
+        missing = [name for name in transcripts if not speakers.get(name)]
+        if missing:
             others = f", nor for {len(missing) - 1} others" if missing[1:] else ""
             raise DataError(f"{folder / 'utt2spk'} has no speaker for {missing[0]}{others}")
     unlisted = transcripts.keys() - recordings.keys()
@@ -184,7 +185,8 @@ def from_rows(root: Path, rows: Rows) -> list[RecordedUtterance]:
 
 def excerpt_of(cells: dict[str, str], place: str) -> Excerpt:
     times = [cells.get(role) or "0" for role in TIMES]
-    if wrong := [time for time in times if not SECONDS.fullmatch(time)]:
+    wrong = [time for time in times if not SECONDS.fullmatch(time)]
+    if wrong:
         raise DataError(f"{place}: {wrong[0]} is not a time in seconds")
     begin, duration, end = (float(time.replace(",", ".")) for time in times)
     return Excerpt(begin=begin, end=end or (begin + duration if duration else None))

@@ -126,7 +126,8 @@ class Manifest:
             ) from error
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise DataError(f"{path} is damaged or unreadable ({error})") from error
-        if missing := set(PARTS) - manifest.parts.keys():
+        missing = set(PARTS) - manifest.parts.keys()
+        if missing:
             raise DataError(f"{path} lacks the part {', '.join(sorted(missing))}")
         return manifest
 
@@ -165,7 +166,8 @@ class MappedRows:
 def _map(path: Path, size: int) -> mmap.mmap:
     try:
         with path.open("rb") as file:
-            if (nbytes := path.stat().st_size) != size:
+            nbytes = path.stat().st_size
+            if nbytes != size:
                 raise DataError(f"{path} has {nbytes} bytes, not {size}: it is damaged, or the copy is incomplete")
             mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     except OSError as error:
@@ -242,7 +244,8 @@ class Prepared:
     def __init__(self, folder: Path, split: str = "heldout") -> None:
         self.folder = folder
         self.manifest = Manifest.read(folder)
-        if not (scored := self.manifest.part_of(split)):
+        scored = self.manifest.part_of(split)
+        if not scored:
             raise DataError(
                 f"no part of {folder} is known to be the {split} split. Without --split, its held-out part is scored. "
                 "For other data, repeat prepare with --heldout DATA --output OTHER, and give only --data-dir OTHER"

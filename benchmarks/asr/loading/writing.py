@@ -150,7 +150,8 @@ class PreparedWriter:
         highest = max(len(self.train.counts), len(self.heldout.counts))
         if states is not None and highest > states:
             raise DataError(f"state {highest - 1} occurs, but there should be {states}: 0 to {states - 1}")
-        if common := [name for key, name in self.heldout.made_from.items() if key in self.train.made_from]:
+        common = [name for key, name in self.heldout.made_from.items() if key in self.train.made_from]
+        if common:
             raise DataError(f"{len(common):,} held-out utterances are in the training part too, as {common[0]}")
         states = states or highest
         if silence and not 0 <= min(silence) <= max(silence) < states:

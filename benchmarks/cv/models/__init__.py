@@ -129,7 +129,8 @@ def _without_adapters(spec: Spec) -> nn.Module:
         return from_timm.make(spec)
     if spec.pretrained and not imagenet.is_known(name):
         raise RecipeError(f"model {name} has no pretrained weights: choose a classifier of torchvision's, or timm/NAME")
-    if builder := own_builder(spec):
+    builder = own_builder(spec)
+    if builder:
         return builder(spec.shape, **dict(parse(of_function(builder), "model_options", spec.options)))
     if name not in imagenet.PAPER and not imagenet.is_known(name):
         known = ", ".join([*NAMES, "timm/NAME", "FILE.py:NAME"])

@@ -117,7 +117,8 @@ class Job:
 
     def serve(self) -> None:
         """Let a moment pass. Raises MachineError if a launcher has given up."""
-        if arguments := self._server.serve(0.05):
+        arguments = self._server.serve(0.05)
+        if arguments:
             self._run_child(arguments)
         if any(launcher.poll() is not None for _, launcher in self._launchers.values()):
             raise MachineError(f"a launcher has ended: see {self._log.name}")

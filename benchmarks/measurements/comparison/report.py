@@ -46,7 +46,8 @@ def report(results: Sequence[Result], figure: Path) -> str:
 
 def _cell(column: list[Result], method: str, measure: Callable[[Result], float], digits: int) -> str:
     by_method = grouped(column, lambda result: result["method"])
-    if not (runs := by_method.get(method)):
+    runs = by_method.get(method)
+    if not runs:
         return "not measured"
     fewer = f", {len(runs)} of {most} seeds" if len(runs) < (most := max(map(len, by_method.values()))) else ""
     return median_and_range([measure(run) for run in runs], digits) + fewer

@@ -35,7 +35,8 @@ def find_text(data_dir: Path | None) -> Path:
             if not data_dir.exists():
                 raise
             say(f"warning: training on Python's standard library, because {error}")
-    if not (path := cache_folder("texts") / f"python-{platform.python_version()}" / "train.txt").exists():
+    path = cache_folder("texts") / f"python-{platform.python_version()}" / "train.txt"
+    if not path.exists():
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic_file(path) as file:
             file.writelines(map(Path.read_bytes, sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))))
@@ -69,7 +70,8 @@ def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: in
     if any(run.hosts for run in runs) and (reason := why_not()):
         raise MachineError(reason)
     store = ResultStore(path, packages)
-    (logs := path.absolute().parent / "logs").mkdir(parents=True, exist_ok=True)
+    logs = path.absolute().parent / "logs"
+    logs.mkdir(parents=True, exist_ok=True)
     for first in range(0, len(runs), jobs):
         together = {f"{run.situation}-{run.method}-{run.seed}": run for run in runs[first : first + jobs]}
         # The tuned learning rates are too high for random weights. That does not matter if only steps are timed

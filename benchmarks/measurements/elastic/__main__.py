@@ -50,7 +50,8 @@ def runs_of(what: str, method: str, seed: int, seconds: int | None) -> list[Run]
 
 def measure(args: argparse.Namespace) -> None:
     known = [method for method in METHODS[args.what] if method not in OF_TORCHFT or find_spec("torchft")]
-    if unknown := set(args.methods) - set(known):
+    unknown = set(args.methods) - set(known)
+    if unknown:
         raise UserError(f"{args.what} cannot measure {', '.join(unknown)} here, only {', '.join(known)}")
     pairs = itertools.product(args.methods or known, range(args.seeds))
     runs = [run for method, seed in pairs for run in runs_of(args.what, method, seed, args.seconds)]

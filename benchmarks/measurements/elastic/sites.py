@@ -106,7 +106,8 @@ def main() -> None:
     args = parser.parse_args()
     if args.learner:
         return learn(args)
-    if reason := why_not():
+    reason = why_not()
+    if reason:
         parser.error(reason)
     rows = []
     for method in ("synchronous 64", *(f"asynchronous {compression}" for compression in args.compression)):

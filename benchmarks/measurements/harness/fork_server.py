@@ -82,7 +82,8 @@ class ForkServer:
             proxy.close()
             return None
         request = marshal.loads(proxy.recv(struct.unpack("I", size)[0], socket.MSG_WAITALL))
-        if (pid := os.fork()) == 0:
+        pid = os.fork()
+        if pid == 0:
             try:
                 self._take_over(proxy, request, files)
             except (ProcessLookupError, FileNotFoundError):  # the proxy was killed

@@ -98,7 +98,8 @@ def maker(name: str) -> Callable[[], nn.Module]:
     """Return a function that builds the model. Raises ValueError for an unknown name."""
     if name == LANGUAGE_MODEL:
         return LanguageModel
-    if width := MLPS.get(name):
+    width = MLPS.get(name)
+    if width:
         return lambda: nn.Sequential(nn.Linear(width, width), nn.ReLU(), nn.Linear(width, width))
     if name == MNIST:
         return lambda: nn.Sequential(nn.Linear(784, 50), nn.ReLU(), nn.Linear(50, 50), nn.ReLU(), nn.Linear(50, 10))

@@ -48,7 +48,8 @@ class Output:
                 atexit.register(self._file.close)
             except OSError as error:
                 reason = f"--output {args.output}: {error.strerror}"
-        if reason := learners.broadcast(reason):
+        reason = learners.broadcast(reason)
+        if reason:
             refuse(learners, reason)
         if self._writes:
             about = _about(learners, emulated)

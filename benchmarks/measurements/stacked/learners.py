@@ -142,13 +142,16 @@ class CompressedExchange:
     def mix(self, step: int) -> None:
         topology = self._topology
         learners = list(zip(self._codecs, self._weights, strict=True))
-        if (number := topology.exchange(step)) is not None:
+        number = topology.exchange(step)
+        if number is not None:
             messages = [c.encode(number, own, own[0].new_zeros(c.numel, dtype=c.dtype)) for c, own in learners]
             matrix = topology.matrix(step).tolist()
             for rank, (codec, own) in enumerate(learners):
-                if others := [(messages[k], matrix[rank][k]) for k in topology.partners(step, rank)]:
+                others = [(messages[k], matrix[rank][k]) for k in topology.partners(step, rank)]
+                if others:
                     codec.correct(number, own, messages[rank], others)
         for codec, own in learners:
             for updates_before in range(1, codec.observed_updates + 1):
-                if (later := topology.exchange(step + updates_before)) is not None:
+                later = topology.exchange(step + updates_before)
+                if later is not None:
                     codec.observe(later, updates_before, own)

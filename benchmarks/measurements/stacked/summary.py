@@ -79,7 +79,8 @@ def _check_same_settings(line: dict[str, Any], before: dict[str, dict[str, Any]]
     seed = line["varied"]["seed"]
     settings = {"learners": line["learners"]} | {k: v for k, v in line["recipe"].items() if k not in INDIFFERENT}
     for other in before.values():
-        if different := [key for key in settings.keys() & other.keys() if settings[key] != other[key]]:
+        different = [key for key in settings.keys() & other.keys() if settings[key] != other[key]]
+        if different:
             raise UserError(
                 f"runs with {line['varied']} differ in {', '.join(sorted(different))}, which was not varied"
             )

@@ -42,7 +42,8 @@ def check(recipe: Recipe, learners: int) -> None:
         "optimizer lamb": recipe.optimizer == "lamb",  # it needs the norm of each layer
         "mix_moments with mix_after_update": recipe.mix_after_update and recipe.mix_moments,
     }
-    if used := [name for name, is_used in unsupported.items() if is_used]:
+    used = [name for name, is_used in unsupported.items() if is_used]
+    if used:
         raise RecipeError(f"stacked networks do not support {', '.join(used)}")
 
 

@@ -131,7 +131,8 @@ def compare(args: argparse.Namespace) -> str:
     parts = [best_table(ddp, args, results)]
     if "slow-momentum" in args.methods:
         parts.append(untuned_table(ddp, args, results))
-    if older := [f"* {NAMES[method]}: {', '.join(sorted(each))}" for method, each in results.older_commits.items()]:
+    older = [f"* {NAMES[method]}: {', '.join(sorted(each))}" for method, each in results.older_commits.items()]
+    if older:
         parts += ["These methods use runs of older code, from the following commits:", "\n".join(older)]
     return "\n\n".join(part.strip() for part in parts)
 

@@ -49,7 +49,8 @@ class Results:
         if not lines:
             lines = [self._store.append(settings | self._inputs | {"loss": round(train(run, self.task), 4)})]
             say(f"{run}: {lines[-1]['loss']}")
-        return math.inf if math.isnan(loss := float(lines[-1]["loss"])) else loss
+        loss = float(lines[-1]["loss"])
+        return math.inf if math.isnan(loss) else loss
 
 
 def code_digest() -> str:

@@ -27,7 +27,8 @@ def main() -> None:
     args = parser.parse_args()
     if not args.command:
         parser.error("no command")
-    if reason := why_not():
+    reason = why_not()
+    if reason:
         print(reason, file=sys.stderr)
         sys.exit(IMPOSSIBLE)
     try:

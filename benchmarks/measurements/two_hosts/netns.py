@@ -73,7 +73,8 @@ def run_on_host1(
     with tempfile.TemporaryDirectory(prefix="two-hosts-") as scratch:
         variables = _environment(scratch) | dict(env or {})
         # ssh does not pass XDG_CACHE_HOME on, and a host has no internet from which to fill a cache of its own
-        if (cache := Path(variables["XDG_CACHE_HOME"])).is_dir():
+        cache = Path(variables["XDG_CACHE_HOME"])
+        if cache.is_dir():
             Path(scratch, ".cache").symlink_to(cache.absolute())
         return subprocess.run(
             [*_new_world(), "sh", str(_HERE / "world.sh"), scratch, rate or "-", sshd() or "-", _cores(hosts), *cmd],

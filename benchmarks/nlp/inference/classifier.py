@@ -54,7 +54,8 @@ class TextClassifier(TextModel):
         if not data or (not data_dir and split == "train"):
             return super().evaluate_data(None, split, learners)
         samples = self.read_together(lambda: self._read(data, split, learners.rank == 0), learners)
-        if unknown := {label for _, label in samples}.difference(self._classes):
+        unknown = {label for _, label in samples}.difference(self._classes)
+        if unknown:
             known = abridged(self._classes)
             raise DataError(f"{data} has the labels {abridged(sorted(unknown))}, but the run only {known}")
         own = samples[learners.rank :: learners.size]

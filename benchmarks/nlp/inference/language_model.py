@@ -71,7 +71,8 @@ class LanguageModel(TextModel):
         *_, text = layouts.scored_part(data, corpora.CORPORA[self.recipe.task].folders, split)
         if speaks and self.record and self.recipe.data_dir:  # cut at other places, their blocks are not recognized
             own = {path.resolve() for path in paths_of(self.record.train, self.recipe.data_dir)}
-            if common := [path for path in text.paths if path.resolve() in own]:
+            common = [path for path in text.paths if path.resolve() in own]
+            if common:
                 say(f"warning: the run was trained on {layouts.listed(common)}")
         if text.reader or self._is_chat or (self._options.columns() and not data_dir):
             # As in training, where a tokenizer that was yet to be trained could not add its end token to records

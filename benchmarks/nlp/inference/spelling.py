@@ -34,9 +34,11 @@ class Spelling:
         name = self._tokenizer.id_to_token(token) or ""  # a model may have more outputs than there are tokens
         if token in self._substitutes:
             return b"\n"
-        if byte := SINGLE_BYTE.fullmatch(name):
+        byte = SINGLE_BYTE.fullmatch(name)
+        if byte:
             return bytes.fromhex(byte[1])
-        if added := self._added.get(token):
+        added = self._added.get(token)
+        if added:
             return b"" if added.special and self._is_chat else (" " * added.lstrip + added.content).encode()
         if self._is_byte_level:
             return name.translate(TO_LATIN_1).encode("latin-1", "replace")

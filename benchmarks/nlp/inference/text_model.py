@@ -24,7 +24,8 @@ class TextModel(TrainedModel):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.has_config = (self.files / model_folder.MODEL_CONFIG).exists()
-        if (adapter := self.files / model_folder.ADAPTER_CONFIG).exists():
+        adapter = self.files / model_folder.ADAPTER_CONFIG
+        if adapter.exists():
             try:
                 base = json.loads(adapter.read_text())["base_model_name_or_path"]
             except (OSError, ValueError, KeyError) as error:

@@ -70,7 +70,8 @@ class Conversation:
                 message["content"] = message["content"].replace("</think>", mark("the text in <think>") + "</think>")
         text = self._render(marked)
         omitted = {name for number, name in enumerate(names, 1) if f"{MARK}{number}X" not in text}
-        if (tools := self.variables["tools"]) and self._render(self.messages, tools=tools * 2) == self.text:
+        tools = self.variables["tools"]
+        if tools and self._render(self.messages, tools=tools * 2) == self.text:
             omitted.add("tools")
         return omitted
 

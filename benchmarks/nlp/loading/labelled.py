@@ -107,7 +107,8 @@ def find(data: Path, split: str, reader: Reader, usual_names_only: bool = False)
         heldout = other if other and _has(other, reader.columns) == _has(train, reader.columns) else None
     if split == "test" and not heldout:
         raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
-    if unread := _unread(data, folder, train, heldout.paths if heldout else (), reader.columns):
+    unread = _unread(data, folder, train, heldout.paths if heldout else (), reader.columns)
+    if unread:
         reader.say(f"not read: {abridged(unread)}")
     if not heldout and data.is_dir() and layouts.find(folder, "test"):
         reader.say("the test part is not used; --set data_options.heldout=test evaluates on it")
@@ -130,7 +131,8 @@ def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> 
     counts = Counter(label for _, label in train)
     declared = tuple(name for name in reader.schema(files.train.paths[0]) if name in counts)
     classes = declared if len(declared) == len(counts) > 1 else labels.classes(counts, data)
-    if unknown := {label for _, label in heldout}.difference(classes):
+    unknown = {label for _, label in heldout}.difference(classes)
+    if unknown:
         raise DataError(
             f"{data}: the {files.split} part has the labels {abridged(sorted(unknown))}, "
             f"but the training part only {abridged(classes)}"

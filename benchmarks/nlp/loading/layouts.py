@@ -55,7 +55,8 @@ def training_part(
     """
     if not data.exists():
         raise DataError(f"--data-dir {data} does not exist; {expected}")
-    if home := _home(data, names, about):
+    home = _home(data, names, about)
+    if home:
         return home
     held_out = {path for part in ("valid", "test") if (text := find(data, part)) for path in text.paths}
     files = [path for path in _entries(data) or [data] if path.is_file() and path not in held_out]
@@ -64,7 +65,8 @@ def training_part(
     if len(texts) > 1:
         texts = [text for text in texts if not _is_result(text.paths[0])]
     if len(texts) != 1:
-        if train := named(data, splits.SPELLINGS["train"], about):
+        train = named(data, splits.SPELLINGS["train"], about)
+        if train:
             return data, train
         choice = "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
         raise DataError(f"--data-dir {data} holds no text to train on, but {contents(data)}: {expected}. {choice}")
@@ -86,7 +88,8 @@ def scored_part(
         # As typed, since a folder may have both val and dev
         if split and (text := named(folder, [split], about)) and not (usual and _is_called(usual, folder, split)):
             return folder, part, text
-        if text := usual or named(folder, splits.SPELLINGS.get(part, ()), about, like=training and training[1]):
+        text = usual or named(folder, splits.SPELLINGS.get(part, ()), about, like=training and training[1])
+        if text:
             return folder, part, text
         if not training and part in NAMES and (home := _home(data, names, about, part)):
             return home[0], part, home[1]
@@ -162,11 +165,13 @@ def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION) -> Tex
         below = _by_suffix(_below(base / name))
         for end, reader in KINDS.items():
             prefixed = beside[end] if end in ANY_NAME else ()
-            if text := _checked(prefixed, reader, about) or _checked(below[end], reader, about):
+            text = _checked(prefixed, reader, about) or _checked(below[end], reader, about)
+            if text:
                 return text
     for base, name in places:
         for end, paths in _by_suffix(files[base]).items():
-            if text := _checked(_containing(base, paths, name, end), KINDS[end], about):
+            text = _checked(_containing(base, paths, name, end), KINDS[end], about)
+            if text:
                 return text
     return None
 
@@ -223,7 +228,8 @@ def _by_suffix(files: Iterable[Path]) -> dict[str, list[Path]]:
     """Group the files by their suffix in `KINDS`, keeping their order."""
     by_suffix: dict[str, list[Path]] = {end: [] for end in KINDS}
     for path in files:
-        if match := END.search(path.name):
+        match = END.search(path.name)
+        if match:
             by_suffix[match[0].lower()].append(path)
     return by_suffix
 
@@ -233,7 +239,8 @@ def _containing(folder: Path, files: Iterable[Path], name: str, end: str) -> lis
     form = re.compile(rf"(|.*[^a-z\d]){name}{NUMBERED}{re.escape(end)}", re.IGNORECASE)
     texts: dict[str, list[Path]] = defaultdict(list)
     for path in files:
-        if match := form.fullmatch(COPY.sub("", path.name)):
+        match = form.fullmatch(COPY.sub("", path.name))
+        if match:
             texts[match[1]].append(path)
     if len(texts) > 1:
         firsts = abridged([paths[0].name for paths in texts.values()])
@@ -320,7 +327,8 @@ def _below(folder: Path) -> Iterator[Path]:
     seen = set()
     for place, inner, names in os.walk(folder, followlinks=True):
         inner[:] = sorted(name for name in inner if not is_litter(name))
-        if (real := os.path.realpath(place)) in seen:
+        real = os.path.realpath(place)
+        if real in seen:
             inner.clear()
             continue
         seen.add(real)

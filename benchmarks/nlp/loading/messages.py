@@ -61,10 +61,12 @@ def _message(given: Message) -> Message:
     message["role"] = OTHER_ROLES.get(role, role)
     if message["role"] not in ROLES:
         raise ValueError(f"needs a role, one of {', '.join(ROLES)}")
-    if calls := decoded(message.pop("tool_calls", None) or message.pop("function_call", None)):
+    calls = decoded(message.pop("tool_calls", None) or message.pop("function_call", None))
+    if calls:
         message["tool_calls"] = [_tool_call(decoded(call)) for call in (calls if isinstance(calls, list) else [calls])]
         message.setdefault("content", "")
-    if isinstance(parts := message.get("content"), list):
+    parts = message.get("content")
+    if isinstance(parts, list):
         if not all(isinstance(part, dict) and isinstance(part.get("text"), str) for part in parts):
             raise ValueError("has a part other than text, which is not supported")
         message["content"] = "".join(part["text"] for part in parts)

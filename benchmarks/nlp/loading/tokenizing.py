@@ -95,14 +95,16 @@ class Encoder:
 
     @cached_property
     def line_end(self) -> list[int]:
-        if (newline := self.tokenizer.token_to_id(NEWLINE)) is not None:
+        newline = self.tokenizer.token_to_id(NEWLINE)
+        if newline is not None:
             return [newline]
         line = self._ids("a")  # with the space that some tokenizers add: it is not part of the line end
         ids, of_unknown = (self._ids(text)[len(line) :] for text in ("a\n", f"a{UNKNOWN_LETTER}"))
         if ids and ids != of_unknown:
             return ids
         for name in LINE_ENDS:
-            if (number := self.tokenizer.token_to_id(name)) is not None:
+            number = self.tokenizer.token_to_id(name)
+            if number is not None:
                 return [number]
         if ids:
             return ids
@@ -279,7 +281,8 @@ def _add_line_ends(tokenizer: tokenizers.Tokenizer) -> bool:
         return False
     library = _library()
     substitutes = {"\n": line_end}
-    if (unknown := getattr(tokenizer.model, "unk_token", None)) and tokenizer.token_to_id(UNKNOWN) is None:
+    unknown = getattr(tokenizer.model, "unk_token", None)
+    if unknown and tokenizer.token_to_id(UNKNOWN) is None:
         substitutes[UNKNOWN] = unknown
     steps = [library.normalizers.Replace(*pair) for pair in substitutes.items()]
     if tokenizer.normalizer is not None:

@@ -122,14 +122,16 @@ def load_locally(optimizer: DecentralizedOptimizer, folder: Path) -> None:
     step = optimizer.participant.state_sync.step
 
     def read() -> Any:
-        if not (present := _local_files_in(folder, step)):  # it holds the mean
+        present = _local_files_in(folder, step)
+        if not present:  # it holds the mean
             return None
         by_learner = local_files.of_framework(folder)
         files = local_files.saved_with(present[0], by_learner.values())
         own = by_learner.get(connect().leader.place)
         return local_files.load_mean(local_files.to_resume_from(files, own, optimizer._run.min_learners))
 
-    if state := connect().leader.ranks.share(read):  # it may be some steps away from the framework's scheduler
+    state = connect().leader.ranks.share(read)
+    if state:  # it may be some steps away from the framework's scheduler
         state["param_groups"] = optimizer.optimizer.state_dict()["param_groups"]
         state[DECENTRALIZED] |= {"step": step, "progress": optimizer._run.progress.state_dict()}
         optimizer.load_state_dict(state)

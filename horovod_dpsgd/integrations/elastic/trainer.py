@@ -74,7 +74,8 @@ class ElasticTrainer(Trainer):
         self._flow = _JobFlow(self, steps_per_epoch)
         callbacks = self.callback_handler.callbacks
         callbacks[:] = [self._flow if isinstance(each, DefaultFlowCallback) else each for each in callbacks]
-        if state := self._resumed:
+        state = self._resumed
+        if state:
             limit = self.args.max_steps
             if state["global_step"] >= limit if limit > 0 else state["epoch"] >= self.args.num_train_epochs:
                 return 0, steps_per_epoch, *others  # Trainer would look for the end only after another step
@@ -123,7 +124,8 @@ class ElasticTrainer(Trainer):
                 if write_once(dpsgd.init(), lambda: self.args.should_save, write) is None:
                     log.warning("%s may not be saved: this learner could not average with the main process", folder)
         self._saved_step = state.global_step
-        if trainer_state(best := run / f"checkpoint-{state.best_global_step}"):
+        best = run / f"checkpoint-{state.best_global_step}"
+        if trainer_state(best):
             state.best_model_checkpoint = os.path.join(self._get_output_dir(trial), best.name)
 
     def _push_from_checkpoint(self, checkpoint_folder: str) -> None:
@@ -187,7 +189,8 @@ class _JobFlow(DefaultFlowCallback):
         # A learner that has just caught up must not repeat, alone, the evaluation or the save of the step it jumped to
         self._before = max(self._before, self._optimizer._run.progress.began_at or 0)
         self._follow_job(args, state)
-        if (step := state.global_step) > self._before:
+        step = state.global_step
+        if step > self._before:
             super().on_step_end(args, state, control)
             if args.logging_strategy == "steps":
                 control.should_log |= step // state.logging_steps > self._before // state.logging_steps

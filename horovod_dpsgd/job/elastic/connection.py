@@ -104,7 +104,8 @@ class Connection:
             history.append((now, written - in_flight))
             while history[0][0] < now - 2 * round_trip - QUEUE_SECONDS:
                 history.popleft()
-            if (room := max(least, history[-1][1] - history[0][1]) - in_flight) > least / 3:
+            room = max(least, history[-1][1] - history[0][1]) - in_flight
+            if room > least / 3:
                 await self.write(memory[written : written + room])
                 written += room
             else:
@@ -165,7 +166,8 @@ class Connection:
     def _checked(self, receive: Callable[[], Received]) -> Received:
         """Call `receive`. An interruption shows as the end of the stream, or as a reset if more data has arrived."""
         try:
-            if received := receive():
+            received = receive()
+            if received:
                 self.silent = 0.0
                 self.received += received if isinstance(received, int) else len(received)
                 return received
@@ -232,7 +234,8 @@ async def connect(address: Address, timeout: float, source: str | None = None) -
             return connection
         except (OSError, asyncio.TimeoutError) as error:
             connection.close()
-            reason = os.strerror(code) if (code := getattr(error, "errno", 0)) else f"no answer in {timeout:g} s"
+            code = getattr(error, "errno", 0)
+            reason = os.strerror(code) if code else f"no answer in {timeout:g} s"
     raise ConnectionError(reason)
 
 

@@ -67,7 +67,8 @@ def start_survey(tensors: Iterable[Tensor]) -> Callable[[], Survey]:
         for group, readback in started:
             sizes = readback.result().tolist()
             parts.append(Survey(max(filter(math.isfinite, sizes), default=0.0)))
-            if odd := [t for t, size in zip(group, sizes, strict=True) if not math.isfinite(size)]:
+            odd = [t for t, size in zip(group, sizes, strict=True) if not math.isfinite(size)]
+            if odd:
                 rows = [torch.stack([t.nan_to_num(0, 0, 0).abs().max().double(), t.isinf().sum(), t.isnan().sum()])
                         for t in odd]  # fmt: skip
                 parts += [Survey(size, int(inf), int(nan)) for size, inf, nan in torch.stack(rows).tolist()]

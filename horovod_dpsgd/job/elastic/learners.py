@@ -189,7 +189,8 @@ def _check_process() -> None:
     """Raise MachineError unless this process can be a rank of a learner."""
     if processes.parent_rank_info() is not None:
         raise MachineError('a worker of a learner cannot train: put the training under `if __name__ == "__main__":`')
-    if (size := max(1, processes.size_by_pytorch())) != ranks_per_learner():
+    size = max(1, processes.size_by_pytorch())
+    if size != ranks_per_learner():
         raise MachineError(
             f"the process group has {size} ranks, but a learner of this elastic job has {ranks_per_learner()} "
             "(--ranks-per-learner, DPSGD_RANKS_PER_LEARNER): each learner needs a process group of its own"

@@ -105,7 +105,8 @@ class Lifecycle:
         """If the job could end on other hosts, record whom the launcher can ask, and the size of the job."""
         local = self._record.of_all(records.FOUND_JOB)
         remote = [peer for peer in training.values() if records.Record(peer.status.record).id not in local]
-        if chosen := random.SystemRandom().sample(remote, min(len(remote), WATCHED)):
+        chosen = random.SystemRandom().sample(remote, min(len(remote), WATCHED))
+        if chosen:
             self._record.set(records.REMOTE_LEARNERS, json.dumps([[*p.address, p.status.run_id] for p in chosen]))
         if remote and not self._options.done and len(training) + 1 > self.earlier_size():
             self._record.set(records.JOB_SIZE, len(training) + 1)
@@ -190,7 +191,8 @@ class Lifecycle:
 
     def exit_if_signaled(self) -> None:
         """Call it while this learner cannot save: a deferred signal would wait for a checkpoint that may never come."""
-        if number := self.signals and self.signals.ending():
+        number = self.signals and self.signals.ending()
+        if number:
             self._abort("it is told to end, and cannot save a checkpoint now", 128 + number)
 
     def exit_to_resume(self) -> NoReturn:
@@ -207,7 +209,8 @@ class Lifecycle:
 
     def _record_failure(self) -> bool:
         """Return whether the job has failed, and if so record it for later learners. Call it before exiting."""
-        if has_failed := self._has_job_failed():
+        has_failed = self._has_job_failed()
+        if has_failed:
             self._record.set(records.JOB_FAILED)
         return has_failed
 
@@ -225,7 +228,8 @@ class Lifecycle:
 
     def _wait_or_abort(self, done: Callable[[], object], reason: str, timeout: float) -> None:
         def is_over() -> object:
-            if not (result := done() or self.is_done()):
+            result = done() or self.is_done()
+            if not result:
                 self.exit_if_signaled()
             return result
 
@@ -247,7 +251,8 @@ class Lifecycle:
         record = records.Record(peer.status.record)
         deadline = time.monotonic() + STALL_TIMEOUT
         while record.get(records.FOUND_JOB) and time.monotonic() < deadline:  # its launcher runs on this host
-            if status := record.get(records.EXIT_STATUS):
+            status = record.get(records.EXIT_STATUS)
+            if status:
                 break
             self._network.note()  # this learner does not hang
             time.sleep(HEARTBEAT / 5)

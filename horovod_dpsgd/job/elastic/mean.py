@@ -118,7 +118,8 @@ def mean(
     advance(network, MEAN, [*index, ATTEMPTS + 2])
     # A learner that has finished the epoch has no loss for the batches that this one still takes
     expected -= {place for place, peer in network.training().items() if index.is_before_end(peer.status)}
-    if absent := sorted(expected - call.members.keys()):
+    absent = sorted(expected - call.members.keys())
+    if absent:
         log.warning("learner %d, step %d: this mean is without learners %s", call.place, network.status.step, absent)
     return MeanResult(call.tensor, call.counted, members)
 

@@ -130,7 +130,8 @@ class Membership:
 
     def _why_not_connected(self) -> str | None:
         network = self.network
-        if missing := self._unreachable():
+        missing = self._unreachable()
+        if missing:
             if network.is_shaking_hands():
                 return f"it is connecting to {len(missing)} more learners"
             return (
@@ -182,7 +183,8 @@ class Membership:
         def why_wait() -> str | None:
             if known() or self.network.training():
                 return None
-            if late := [status.place for status in self._placed() if status.config is None]:
+            late = [status.place for status in self._placed() if status.config is None]
+            if late:
                 return f"learner {late[0]} has not read its configuration"
             return self._why_too_few() or self._why_not_connected()
 
@@ -285,10 +287,12 @@ class Membership:
 
     def _why_not_begin(self) -> str | None:
         self.check_place()
-        if reason := self._why_too_few():
+        reason = self._why_too_few()
+        if reason:
             return reason
         placed = self._placed()
-        if late := [status.place for status in placed if status.stage != Stage.READY]:
+        late = [status.place for status in placed if status.stage != Stage.READY]
+        if late:
             return f"learner {late[0]} has not reached its first step"
         first = min(placed, key=lambda status: (-status.step, status.place))
         return self._why_not_connected() if first is self.network.status else f"learner {first.place} begins the job"
@@ -416,7 +420,8 @@ class Membership:
 
         Otherwise a connection reset would look like the job's death.
         """
-        if donors := self.donors():
+        donors = self.donors()
+        if donors:
             return donors
         network = self.network
         network.wait_for(lambda: self.donors() or not network.may_reconnect(), lambda: "a learner may reconnect")
@@ -433,7 +438,8 @@ class Membership:
         """
         while (donors := self.wait_for_donors()[:most]) and not any(map(self._is_awaited_by, donors)):
             replies = self._ask(donors, {"part": part} | details)
-            if problems := [reply.header["problem"] for reply in replies if "problem" in reply.header]:
+            problems = [reply.header["problem"] for reply in replies if "problem" in reply.header]
+            if problems:
                 raise ModelError(f"learner {self.place} cannot join the job: {problems[0]}")
             if len(replies) == len(donors):
                 return [unpack(Message(reply.header["state"], reply.payload)) for reply in replies]

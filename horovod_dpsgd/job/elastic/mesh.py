@@ -128,7 +128,8 @@ class Discovery(ABC):
         """Move to this host's new IP address when it has lost the old one. To the others this is a short partition."""
         while self.options.has_default_address:
             await asyncio.sleep(self.options.silence / 2)
-            if not is_own(old := self.options.listen):
+            old = self.options.listen
+            if not is_own(old):
                 try:
                     self._listen_at(await asyncio.to_thread(own_address, self.options.meet, None))
                 except MachineError as error:
@@ -188,7 +189,8 @@ class Discovery(ABC):
             client = _address(greeting["learners"][0])
             called = _address(greeting["called"])
         if greeting.get("wants") == "urgent":
-            if (peer := self.peers.get(client)) and not peer.urgent:
+            peer = self.peers.get(client)
+            if peer and not peer.urgent:
                 await handshake.send({})
                 return peer
             return None

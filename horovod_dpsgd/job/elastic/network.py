@@ -257,7 +257,8 @@ class Network(Discovery):
                 self.note_awake()
                 self.set_status(waits_for=[peer.status.place for peer in self._late()])
                 self.set_status(**self.monitor.measure(self.status, has_partners=bool(self.training())))
-                self.set_status(receives=(download := self._download) and download.measure(self.status.place))
+                download = self._download
+                self.set_status(receives=download and download.measure(self.status.place))
                 if beat % self._heartbeat_period() == 0:
                     self._send_heartbeats()
                 self._drop_silent()
@@ -303,7 +304,8 @@ class Network(Discovery):
 
     def _warn_of_absent(self) -> None:
         """Warn of hosts that have never answered, and of places that stay empty. Only the lowest place does."""
-        if not (empty := self._empty_places()):
+        empty = self._empty_places()
+        if not empty:
             self._unanswered.clear()
         if not empty or self.status.stage != Stage.TRAINING:
             self._empty_since = time.monotonic()
@@ -407,7 +409,8 @@ class Network(Discovery):
             return
         peer.urgent = Outbox(link, self.changed, self._fail)
         # If it is only closed, the main connection may still hold the peer's last messages. Silence ends the link then
-        if isinstance(error := await self._receive_all(peer, link), Malformed):
+        error = await self._receive_all(peer, link)
+        if isinstance(error, Malformed):
             peer.link.interrupt(str(error))
         await peer.urgent.close()
 

@@ -97,7 +97,8 @@ class Options:
         own_ports = _read("PORTS", ports, ANY_PORT)
         advertise, published = advertised(_read("ADVERTISE", str), own_ports)
         check_ports(own_ports, meet, 1)
-        if 0 < len(secret := read_secret()) < MIN_SECRET_LENGTH and os.environ.get("LOCAL_RANK", "0") == "0":
+        secret = read_secret()
+        if 0 < len(secret) < MIN_SECRET_LENGTH and os.environ.get("LOCAL_RANK", "0") == "0":
             log.warning("the job's secret is short enough to be guessed: create one with `openssl rand -hex 32`")
         return cls(
             meet=meet,
@@ -197,7 +198,8 @@ def read_secret(file: Path | None = None) -> str:
     """
     if file is None and (secret := os.environ.get("DPSGD_SECRET", "").strip()):
         return secret
-    if (file := file or _read("SECRET_FILE", Path)) is None:
+    file = file or _read("SECRET_FILE", Path)
+    if file is None:
         return ""
     try:
         secret = os.fsdecode(file.read_bytes().replace(b"\0", b"")).strip()  # it is handed on in a variable

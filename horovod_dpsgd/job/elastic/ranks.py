@@ -148,7 +148,9 @@ class Ranks:
         with open(memory_files.create("horovod_dpsgd"), "rb") as file:
 
             def save(_: object) -> list[Any]:
-                torch.save(result := work(), path := memory_files.path_of(file.fileno()))
+                result = work()
+                path = memory_files.path_of(file.fileno())
+                torch.save(result, path)
                 return [result, *[path] * (self.size - 1)]
 
             result = self.scatter(save)

@@ -45,7 +45,8 @@ class Record:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._path, self.id = match.groups() if (match := RECORD.fullmatch(name)) else ("", "")
+        match = RECORD.fullmatch(name)
+        self._path, self.id = match.groups() if match else ("", "")
 
     @classmethod
     def new(cls, path: str) -> "Record":

@@ -51,7 +51,8 @@ def describe(report: dict[str, Any]) -> str:
     rows += [[_cell(each.get(key), form) for key, (_, form) in COLUMNS.items()] for each in report["learners"]]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
-    if checkpoint := report["checkpoint"]:
+    checkpoint = report["checkpoint"]
+    if checkpoint:
         age = time.time() - checkpoint["time"]
         host = checkpoint.get("host")
         checkpoint = f"{checkpoint['path']}, step {checkpoint['step']}, {age:.0f} s ago, on {host}"
@@ -61,7 +62,8 @@ def describe(report: dict[str, Any]) -> str:
         if learner.get("receives"):
             lines.append(f"learner {learner['place']} receives {learner['receives']}")
         rates = enumerate(learner["link_kbits_per_second"])
-        if links := [f"{rate / 1000:.1f} to {place}" for place, rate in rates if rate]:
+        links = [f"{rate / 1000:.1f} to {place}" for place, rate in rates if rate]
+        if links:
             lines.append(f"Mbit/s from {learner['place']}: {', '.join(links)}")
     return "\n".join(lines)
 

@@ -102,7 +102,8 @@ class Swap(Round):
 
 
 def _share_in(message: Message) -> float:
-    if not 0 <= (share := field(message.header, "share", float)) <= 1:
+    share = field(message.header, "share", float)
+    if not 0 <= share <= 1:
         raise Malformed("a message has no valid 'share'")
     return float(share)
 

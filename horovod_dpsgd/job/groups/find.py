@@ -30,7 +30,8 @@ def find() -> Group:
         return group
     if _has_rendezvous():
         return torch_distributed.everyone()
-    if reason := processes.why_alone():
+    reason = processes.why_alone()
+    if reason:
         raise MachineError(reason)
     try:
         return mpi.everyone()

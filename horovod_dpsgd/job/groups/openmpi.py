@@ -56,7 +56,8 @@ def _exclude_unreachable_cards(found: Mapping[str, interfaces.Interface]) -> Non
     if vpn and found[vpn].kind is not interfaces.Kind.PHYSICAL and PREFIX + "btl_tcp_if_include" not in os.environ:
         limit = (network.reported_speed(vpn) or 0) / MUCH_SLOWER
         variable = PREFIX + "btl_tcp_if_exclude"
-        if cards := [name for name, (_, speed) in found.items() if speed and speed <= limit]:
+        cards = [name for name, (_, speed) in found.items() if speed and speed <= limit]
+        if cards:
             os.environ[variable] = ",".join([os.environ.get(variable, "127.0.0.1/8"), *cards])
 
 

@@ -244,7 +244,8 @@ def everyone() -> TorchGroup:
     else:
         store, rank, size = next(distributed.rendezvous("env://"))
     store = distributed.PrefixStore("horovod_dpsgd", store)
-    if address := network.address_towards(os.environ.get("MASTER_ADDR", "localhost")):
+    address = network.address_towards(os.environ.get("MASTER_ADDR", "localhost"))
+    if address:
         store.set("an address", address)
     unused = _rendezvous(store, rank, size)
     # On the first host MASTER_ADDR may itself be a name of the loopback device

@@ -44,7 +44,8 @@ def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callabl
     then chooses a new first learner.
     """
     for _ in range(learners.size):
-        if outcome := learners.mean_of((-1 if write() is False else 1) if is_writer() else 0):
+        outcome = learners.mean_of((-1 if write() is False else 1) if is_writer() else 0)
+        if outcome:
             return outcome > 0
     return None
 
@@ -155,7 +156,8 @@ class Checkpoint:
         run = self._run
         is_periodic = step // self._every > last // self._every
         self._is_temporary = False
-        if has_saved := run.is_local_save_due(self._signals):
+        has_saved = run.is_local_save_due(self._signals)
+        if has_saved:
             self._save_locally()
         self._deliver_if_written()
         asked = self._asked(last, step)
@@ -265,7 +267,8 @@ class Checkpoint:
 
     def _write(self, save: Save, state: dict[str, Any], batches: int) -> bool:
         try:
-            if path := save(state, batches):
+            path = save(state, batches)
+            if path:
                 self._run.note_checkpoint(path, state["step"])
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             return self._fail(state["step"], str(error))

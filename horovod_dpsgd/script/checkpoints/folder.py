@@ -62,16 +62,20 @@ class CheckpointFolder:
         damaged: dict[Path, str] = {}
         state = None
         while state is None:
-            self._at_start = set(files := self._files(local_files.NAME, NAME))
-            if not (newer := [path for path, count in files.items() if count > batches and path not in damaged]):
+            files = self._files(local_files.NAME, NAME)
+            self._at_start = set(files)
+            newer = [path for path, count in files.items() if count > batches and path not in damaged]
+            if not newer:
                 break
             own = local_files.newest_by_learner(newer) if local_files.NAME.fullmatch(newer[-1].name) else {}
             candidates = {newer[-1], *own.values()}
             try:
                 # The others' files tell which belong together. Only those that are loaded are read whole
-                if not (problems := _problems(candidates, with_tensors=False)):
+                problems = _problems(candidates, with_tensors=False)
+                if not problems:
                     chosen = self._choose(newer[-1], own)
-                    if not (problems := _problems(chosen)):
+                    problems = _problems(chosen)
+                    if not problems:
                         state = local_files.load_mean(chosen) if own else _read(newer[-1])
                 damaged |= problems
             except UNREADABLE as error:
@@ -130,7 +134,8 @@ class CheckpointFolder:
         """Write this learner's own state, and return its file. Raises CheckpointError or OSError."""
         files = self._files(local_files.NAME)
         prefix = f"learner-{self._learner}-"
-        if foreign := [path for path in files if self._is_of_another_run(path)]:
+        foreign = [path for path in files if self._is_of_another_run(path)]
+        if foreign:
             raise CheckpointError(f"another run has saved {foreign[0]} meanwhile: give each run a folder of its own")
         older = [path for path, count in files.items() if count < batches and path.name.startswith(prefix)]
         for path in self.path.glob(f".{prefix}*"):
@@ -163,7 +168,8 @@ class CheckpointFolder:
             if files.pop(path) >= batches:
                 raise CheckpointError(problem)
             log.warning(problem)
-        if (newest := max(files.values(), default=-1)) >= batches:
+        newest = max(files.values(), default=-1)
+        if newest >= batches:
             if newest > batches:
                 log.warning("step %d is not saved: a checkpoint in %s has seen more training", state["step"], self.path)
             return None

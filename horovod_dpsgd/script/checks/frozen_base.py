@@ -26,7 +26,8 @@ class FrozenBase:
     @contextmanager
     def protected(self, model: nn.Module, frozen: Mapping[str, Tensor]) -> Iterator[None]:
         """Enter it inside `averaging.averaged`, which afterwards points each parameter to its old memory."""
-        if problem := self._problem():
+        problem = self._problem()
+        if problem:
             log.warning("%s", problem)
         trained = {name: p for name, p in model.named_parameters() if name not in frozen}
         memory = {name: t.data for name, t in frozen.items() if is_readable(t.data) and not t.is_inference()}
@@ -51,7 +52,8 @@ class FrozenBase:
 
     def check(self) -> None:
         """Call it before the model is trained again. A script may merge its adapter at the end, or reload its base."""
-        if problem := self._problem():
+        problem = self._problem()
+        if problem:
             raise RuntimeError(problem)
 
     def _problem(self) -> str | None:

@@ -37,7 +37,8 @@ class PartnerCheck(StepObserver):
         self._steps_apart = 0
 
     def note_new_exchange(self) -> None:
-        if isinstance(exchange := getattr(self._algorithm, "exchange", None), PartnerExchange):
+        exchange = getattr(self._algorithm, "exchange", None)
+        if isinstance(exchange, PartnerExchange):
             exchange.observer = self
 
     def end_step(self) -> None:
@@ -140,7 +141,8 @@ class ReportedPartnerCheck(PartnerCheck):
         if self._steps > REPORT_EVERY and self._steps % REPORT_EVERY:
             return
         report = {"step": step, "rate": self.rate, "checksums": self._checksums.copy()}
-        if (first := self._learners.training()[0]) == rank:
+        first = self._learners.training()[0]
+        if first == rank:
             self._reports.append((rank, report))
             self._compare()
         else:

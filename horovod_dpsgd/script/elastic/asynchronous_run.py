@@ -55,7 +55,8 @@ class AsynchronousRun(ElasticRun):
 
     def checkpoint(self) -> dict[str, Any] | None:
         """A periodic save also answers a request that came during it. All have heard of that by now."""
-        if membership := self._membership:
+        membership = self._membership
+        if membership:
             membership.count.saved_for = membership.network.status.saves
         return super().checkpoint()
 
@@ -141,7 +142,8 @@ class AsynchronousRun(ElasticRun):
     def state_part(self, part: str, is_reduced: bool) -> dict[str, Any]:
         state = super().state_part(part, is_reduced) | {"counted": self._counted}
         state["grids"] = self._exchange.grids() if part == WHOLE else {}
-        if membership := self._membership:
+        membership = self._membership
+        if membership:
             state |= {"counts": membership.network.status.batches, "saved_for": membership.count.saved_for}
         return state
 
@@ -153,7 +155,8 @@ class AsynchronousRun(ElasticRun):
             self._exchange.coding.urgent_passes = URGENT_PASSES if state["step"] else 0
         self._exchange.load_grids(state["grids"])
         self._counted = state["counted"]
-        if membership := self._membership:
+        membership = self._membership
+        if membership:
             membership.count.hear(state["counts"], state["step"])
             membership.count.saved_for = state["saved_for"]
 

@@ -38,7 +38,8 @@ class Download:
         addresses = {t.data_ptr() for t in coded if is_plain(t)}
         first_names = dict[object, str]()
         for keys, t in tensors_in(own):
-            if not (name := _name(keys, t)):
+            name = _name(keys, t)
+            if not name:
                 continue
             self._tensors[name] = t.detach()
             is_coded = t.data_ptr() in addresses and t.dtype in codes.DTYPES and t.numel() >= codes.BLOCK
@@ -85,10 +86,12 @@ def answer(state: State, wishes: dict[str, dict[str, Any]], donor: int, donors: 
 
     def reduced(keys: Keys, value: Any) -> Any:
         name = _name(keys, value)
-        if not (wish := wishes.get(name)):
+        wish = wishes.get(name)
+        if not wish:
             return value
         is_needed = "retries" in wish or ("fingerprint" in wish and wish["fingerprint"] != fingerprint(value))
-        if not (asked := wish.get("retries") or list(enumerate(wish.get("sketches", ())))):
+        asked = wish.get("retries") or list(enumerate(wish.get("sketches", ())))
+        if not asked:
             return value if is_needed else {LEFT_OUT: name}
         chunks = _chunks(value)
         for index, details in asked:

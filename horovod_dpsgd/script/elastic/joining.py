@@ -87,7 +87,8 @@ class Joining:
         step = self._algorithm.step
         while call(lambda membership: membership.wait_for_job(step)):
             download = Download(learner.state_part(WHOLE, False))
-            if not (reply := self._ask(WHOLE, download, limit=SMALL)):
+            reply = self._ask(WHOLE, download, limit=SMALL)
+            if not reply:
                 continue
             job = reply["summary"]
             learner.check_layout(job)
@@ -183,7 +184,8 @@ class Joining:
 
     def refresh(self) -> bool:
         """Replace the outdated weights of a learner that stays in training. Returns whether it has kept them."""
-        if state := self._fetch(WEIGHTS):
+        state = self._fetch(WEIGHTS)
+        if state:
             self._learner.load_weights(state)
         self._is_link_slow = False
         return not state
@@ -201,7 +203,8 @@ class Joining:
     def _rest(self, part: str, download: Download, first_reply: State) -> State | None:
         """Finish a fetch. If its first reply has only the size, the link's speed decides how the state travels."""
         reply: State | None = first_reply
-        if nbytes := first_reply.get("bytes"):
+        nbytes = first_reply.get("bytes")
+        if nbytes:
             job = first_reply["summary"]
             steps = self.stale if part == WHOLE else self._current
             # A new run begins with equal weights, however long that takes

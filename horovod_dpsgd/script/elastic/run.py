@@ -216,7 +216,8 @@ class ElasticRun(Run):
             awaits_mean = self.awaits_mean
             signals.received |= (received := set().union(*by_rank))
             followed = network.status.local_saves if self._local_saves is None else self._local_saves
-            if is_new := bool(received - signals.seen):
+            is_new = bool(received - signals.seen)
+            if is_new:
                 awaits_mean = not self.local_checkpoints and (not signals.ending() or self._is_mean_quick(membership))
                 if not awaits_mean:  # all save, or a resume could find only this learner's weights
                     network.announce(local_saves=max(network.status.local_saves, followed + 1))
@@ -432,7 +433,8 @@ class ElasticRun(Run):
     def check_layout(self, summary: dict[str, Any]) -> None:
         """Raise ModelError unless this learner has the model and the options of the job."""
         for what, own in self._layout.items():
-            if (its := summary["layout"].get(what, own)) != own:
+            its = summary["layout"].get(what, own)
+            if its != own:
                 values = {"model": "", "memory format": " (channels_last)"}.get(what, f": {own!r} instead of {its!r}")
                 raise ModelError(f"the {what} of learner {self._leader.place} is not that of the job{values}")
 
@@ -486,7 +488,8 @@ def _check_sampler(places: int) -> None:
 
 def check_ranks(wanted: object) -> None:
     """Raise MachineError unless the keyword `ranks_per_learner` agrees with the command, which decides."""
-    if wanted not in (None, (ranks := ranks_per_learner()), "host" if ranks > 1 else None):
+    ranks = ranks_per_learner()
+    if wanted not in (None, ranks, "host" if ranks > 1 else None):
         raise MachineError(f"ranks_per_learner is {wanted!r}, but this elastic job has --ranks-per-learner {ranks}")
 
 

@@ -84,14 +84,16 @@ class ElasticScriptCheck(StepObserver):
         if self._participant.usage.steps == FIRST_STEPS - 1:
             if not self._follows_job:
                 self.warn(OWN_STEPS)
-            if line := self._role_reads.find_kept():
+            line = self._role_reads.find_kept()
+            if line:
                 self.warn(KEPT_ROLE, line)
             if len(set(self._inputs)) > 1:  # inputs that never change are not the data
                 report = {"checksum": hash(tuple(self._inputs))}
                 self._mailbox.send(report, self._learners.training()[0])
                 reports.append((self._learners.rank, report))
         for sender, report in reports:
-            if (other := self._readers.setdefault(report["checksum"], sender)) != sender:
+            other = self._readers.setdefault(report["checksum"], sender)
+            if other != sender:
                 partners.warn_about_batches(other, sender, "inputs")
 
     def warn(self, message: str, *arguments: object) -> None:

@@ -101,7 +101,8 @@ class SavedWeights:
     def restore(self, weights: dict[str, Any]) -> None:
         """Load the result of `completed` into the model."""
         model, wrapped = self._state()
-        if differing := sorted(weights.keys() ^ (model | wrapped).keys()):
+        differing = sorted(weights.keys() ^ (model | wrapped).keys())
+        if differing:
             log.warning("not restored, because the model or the optimizer's state lacks them: %s", listed(differing))
         for name in wrapped.keys() & weights:
             wrapped[name].detach().copy_(weights.pop(name))

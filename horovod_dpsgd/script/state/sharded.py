@@ -85,7 +85,8 @@ class Sharded(Replica):
         parameters = by_number(self.script_optimizer, state)
         parts = {k: map_state(partial(local_like, parameters.get(k)), values) for k, values in state["state"].items()}
         state = state | {"state": parts}
-        if saved := state.get(DECENTRALIZED):
+        saved = state.get(DECENTRALIZED)
+        if saved:
             model = self._script_model
             model.load_state_dict(sharded_for(model.state_dict(), saved["model"]), strict=not saved["left_out"])
             self.refresh()
@@ -101,7 +102,8 @@ class Sharded(Replica):
     def _portable(self, own: State, convert: Callable[[Any, Any], Any], separator: str = ".") -> State:
         """Return the entries that do not depend on the shards, and an outer optimizer's with `convert`ed tensors."""
         portable = {key: own[key] for key in PORTABLE if key in own} | {"wrapped": {}, "left_out": {}}
-        if outer := own.get("outer"):
+        outer = own.get("outer")
+        if outer:
             named = dict(self._script_model.named_parameters())
             names = list(own_names([name.replace("/", ".") for name in outer["names"]], named).values())
             like = [partial(convert, named.get(name)) for name in names]
@@ -155,7 +157,8 @@ class Shards(nn.Module):
             shard.data = local(p)
             shard.requires_grad_(p.requires_grad)
             shard.grad = None if p.grad is None else local(p.grad)
-        if (model := self._model()) is not None:  # a forward pass may replace buffers
+        model = self._model()
+        if model is not None:  # a forward pass may replace buffers
             self._buffers.update({name.replace(".", "/"): buffer for name, buffer in model.named_buffers()})
 
 

@@ -121,7 +121,8 @@ class Participant:
 
     def follow_parameters(self) -> bool:
         """Do the part of `follow` that may give this learner other weights."""
-        keeps_weights = run.prepare_step() if (run := self.run()) else self.agree()
+        run = self.run()
+        keeps_weights = run.prepare_step() if run else self.agree()
         self.is_stepping = True  # learners without batches learn of it, and take part in what follows
         return self.take_new_parameters() and keeps_weights
 
@@ -206,7 +207,8 @@ class Participant:
             due.agree()
             due._step_in_join(together)
         for other in together:
-            if isinstance(replica := other.replica, Replicated) and replica.updated_by is not None:
+            replica = other.replica
+            if isinstance(replica, Replicated) and replica.updated_by is not None:
                 broadcast_state(other.algorithm, replica.updated_by, among=replica.gradients.ranks)
                 replica.updated_by = None
 
@@ -246,7 +248,8 @@ class Participant:
 
     def is_awaited(self) -> bool:
         """Return whether this learner has a partner in the current step, which cannot finish it yet."""
-        if not (isinstance(algorithm := self.algorithm, Decentralized) and self._partners_need_this_step()):
+        algorithm = self.algorithm
+        if not (isinstance(algorithm, Decentralized) and self._partners_need_this_step()):
             return False
         return bool(algorithm.topology.partners(algorithm.step, algorithm.counterparts.rank))
 
@@ -289,7 +292,8 @@ class Participant:
         if isinstance(self.algorithm, DPSGD):
             self.algorithm.learners.whereabouts.steps += 1
         attend(self.job, is_waiting=False)
-        if run := self.run():
+        run = self.run()
+        if run:
             run.begin_step()
         for observer in self.observers:
             observer.begin_step()
@@ -332,7 +336,8 @@ class Participant:
         for observer in self.observers:
             observer.end_step()
         self.usage.steps += 1
-        if run := self.run():
+        run = self.run()
+        if run:
             run.end_step()
         self.is_stepping = self.is_published = False
         if not self.timing.sees_forward:

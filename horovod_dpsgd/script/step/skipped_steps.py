@@ -189,7 +189,8 @@ class SkipDetector:
     def _note_skip(self, skip: Skip) -> None:
         """Warn of the first one: a script that hangs or fails in its own collective calls gets no other message."""
         whereabouts = self._learners.whereabouts
-        has_warned = (earlier := whereabouts.of_job.noted_skip) is not None and earlier.is_seen
+        earlier = whereabouts.of_job.noted_skip
+        has_warned = earlier is not None and earlier.is_seen
         if skip.is_seen and not has_warned:
             log.warning("%s. That is harmless unless it also skips a counter or a collective. %s", skip, HOW_TO_SKIP)
         if skip.is_seen or not has_warned:

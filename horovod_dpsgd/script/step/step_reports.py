@@ -135,7 +135,8 @@ class StepReports:
                 self._reports[rank] = report
                 if question:
                     self._unanswered[rank] = question
-            if last := self._reports.get(self._learners.group.rank):
+            last = self._reports.get(self._learners.group.rank)
+            if last:
                 self._unanswered = {k: asked for k, asked in self._unanswered.items() if last.answer(asked) is None}
             if any(self._report().answer(asked) is not None for asked in self._unanswered.values()):
                 self._announce()

@@ -240,7 +240,8 @@ class Recipe(BaseModel):
         asynchronous = ALGORITHMS[self.algo].asynchronous
         ranks = self.ranks_per_learner
         rescaling = {"rescale_updates": self.rescale_updates, "slow_momentum": self.slow_momentum}
-        if reason := refusal(self.mixing, self.topology, asynchronous, ranks_per_learner=ranks, **rescaling):
+        reason = refusal(self.mixing, self.topology, asynchronous, ranks_per_learner=ranks, **rescaling)
+        if reason:
             raise ValueError(reason)
         if ranks not in (None, 1) and not self.may_have_several_ranks:
             raise ValueError("ranks_per_learner is for algo dpsgd, without mix_moments and diagnostics")

@@ -89,7 +89,8 @@ class Coordinator(ABC):
         batches = iter(self.task.train_batches(indices()))
         while True:
             with timeline.section("waiting_for_data"):
-                if (batch := next(batches, None)) is None:
+                batch = next(batches, None)
+                if batch is None:
                     return
                 batch = to_device(batch, recipe.device)
             yield steps.popleft(), batch

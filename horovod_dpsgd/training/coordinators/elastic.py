@@ -42,7 +42,8 @@ def check_recipe(recipe: Recipe) -> None:
         refused.append(f"algo {recipe.algo}")
     if refused:
         raise RecipeError(f"{refused[-1]} needs a fixed group, not an elastic job: use horovodrun, mpirun or torchrun")
-    if reason := refusal(recipe.mixing, recipe.topology, elastic=True):
+    reason = refusal(recipe.mixing, recipe.topology, elastic=True)
+    if reason:
         raise RecipeError(reason)
 
 

@@ -84,10 +84,12 @@ def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
     ranks = learners.fixed_group.patient()
     needed = []
     kernels.configure(recipe.fast_kernels)
-    if failure := failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners):
+    failure = failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners)
+    if failure:
         may_help = "OutOfMemoryError" in failure and not recipe.auto_accumulate
         return failure + ". A larger value of accumulate may fit" * may_help
-    if (accumulate := max(ranks.gather(needed[0]))) > recipe.accumulate:
+    accumulate = max(ranks.gather(needed[0]))
+    if accumulate > recipe.accumulate:
         recipe.accumulate = accumulate
         if ranks.rank == 0:
             parts = f"{accumulate} micro-batches of {recipe.samples_at_once(learners.size)}"
@@ -111,7 +113,8 @@ def _lack_of_gpus(learners: Learners) -> str | None:
     for host, gpus in zip(ranks.hosts, ranks.gather([_gpu_of(rank) for rank in local_ranks]), strict=True):
         taken.setdefault(host, []).extend(gpus)
     for host, gpus in taken.items():
-        if (count := len(set(gpus) - {None})) < len(gpus):
+        count = len(set(gpus) - {None})
+        if count < len(gpus):
             advice = " (with --device cuda, ranks share a GPU)" if count else ""
             return f"{host} has {count} GPU(s) for {len(gpus)} rank(s){advice}"
     return None

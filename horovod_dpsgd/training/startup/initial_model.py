@@ -38,7 +38,8 @@ def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
     """Load the mean weights of a run. The rows of its output layer follow the names of their classes."""
     saved = saved_model.load([place])
     own = model.state_dict()
-    if different := own.keys() ^ (saved.weights | saved.left_out).keys():
+    different = own.keys() ^ (saved.weights | saved.left_out).keys()
+    if different:
         raise ModelError(f"init_from: {place} is of another model, since only one of them has {min(different)}")
     base = list(saved.left_out)
     classes = []
@@ -61,7 +62,8 @@ def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
     if has_other_classes and rows:
         for name in shapes.keys() & (resized or _output_weights(model, len(classes))):
             weights[name] = weights[name].clone()
-            if vacated := [] if resized else list(rows.values()):  # a class that was renamed in place keeps its row
+            vacated = [] if resized else list(rows.values())
+            if vacated:  # a class that was renamed in place keeps its row
                 weights[name][vacated] = own[name][vacated].to(weights[name])
             weights[name][list(rows)] = saved.weights[name][list(rows.values())].to(weights[name])
     model.load_state_dict(weights)

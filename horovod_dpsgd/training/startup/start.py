@@ -112,7 +112,8 @@ def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, s
 
     A run that diverged may have no checkpoint. A damaged result, or a last checkpoint that was lost, is made anew.
     """
-    if not (result := run_folder.read_result(folder)):
+    result = run_folder.read_result(folder)
+    if not result:
         return None
     steps: int = result["steps"]
     done = (newest.step if newest else 0) if saves_at_end else steps

@@ -36,9 +36,11 @@ def write_once(run: Path, model: nn.Module, without: Collection[str]) -> None:
 
 def saved(run: Path) -> dict[str, Any]:
     """Return the run's copy of the base, which is empty if it has none. Raises DataError if it is damaged."""
-    if not (path := run / FILE).exists():
+    path = run / FILE
+    if not path.exists():
         return {}
-    if problem := damage(path):
+    problem = damage(path)
+    if problem:
         raise DataError(f"{path} is damaged ({problem}): remove it, since the pretrained model has the same weights")
     return dict(peek(path))
 

@@ -67,9 +67,11 @@ def remove(run: Path) -> None:
 
 def _add_to_users_folder(folder: Path, task: Task, model: nn.Module) -> None:
     with TemporaryDirectory(dir=folder.parent) as parent:
-        _write(new := Path(parent, FOLDER), task, model)
+        new = Path(parent, FOLDER)
+        _write(new, task, model)
         for path in filter(Path.is_file, new.rglob("*")):
-            if (existing := folder / path.relative_to(new)).exists() and not filecmp.cmp(path, existing, shallow=False):
+            existing = folder / path.relative_to(new)
+            if existing.exists() and not filecmp.cmp(path, existing, shallow=False):
                 own_files.set_aside(existing)
         move_folder(new, folder)
 
@@ -78,9 +80,11 @@ def _write(folder: Path, task: Task, model: nn.Module) -> None:
     folder.mkdir(exist_ok=True)
     if task.class_names:
         write_json(folder / CLASSES, list(task.class_names))
-    if tensors := _save_config(task, model, folder):
+    tensors = _save_config(task, model, folder)
+    if tensors:
         write_json(folder / TENSORS, tensors)
-        if (conversions := transformers_layout.used_conversions(model)) is not None:
+        conversions = transformers_layout.used_conversions(model)
+        if conversions is not None:
             write_json(folder / CONVERSIONS, conversions)
         code = {"folder": task.loading_code(model, False), "file": task.loading_code(model, True)}
         write_json(folder / LOADING, {"format": FORMAT, **code})
@@ -155,7 +159,8 @@ def add_usage(run: Path, weights: Path, single_file: bool) -> str:
     It is also saved with the export, where it finds the files from its own path, so that they can be moved. A single
     file, such as model.pt, gets the other files that it needs in a folder beside it, model-files.
     """
-    if not (code := loading_code(run, single_file)):
+    code = loading_code(run, single_file)
+    if not code:
         return ""
     if single_file:
         folder = weights.with_name(f"{weights.stem}-files")

@@ -121,7 +121,8 @@ def final_metrics(folder: Path, step: int) -> list[dict[str, float]]:
 def write_start(folder: Path, recipe: Recipe, task: Task, model: nn.Module) -> None:
     with writing(folder):
         model_folder.prepare(folder, task, model)
-        if base := model_folder.base_weights(folder, model):
+        base = model_folder.base_weights(folder, model)
+        if base:
             frozen_base.write_once(folder, model, without=() if recipe.save_frozen else base)
 
 

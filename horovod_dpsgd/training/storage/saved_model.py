@@ -47,7 +47,8 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
         return _best(best_model.find([run_around(place) for place in places]))
     if not checkpoint.folders(run / "checkpoints") and not _has_manifest(first):
         folders = [path / "checkpoints" if _is_elastic(path) else path for path in places]
-        if saved := script_checkpoint.find(folders, step, run if _is_elastic(run) else None):
+        saved = script_checkpoint.find(folders, step, run if _is_elastic(run) else None)
+        if saved:
             origin = f"the model after step {saved.step}, from {', '.join(map(str, saved.files))}"
             return SavedModel(*saved.mean_model(), saved.step, saved.run, origin)
     if len(places) > 1:
@@ -60,7 +61,8 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
 
 def data_fingerprint(run: Path) -> dict[str, float]:
     """Return the `Task.known_by` of the data that a run was trained on. It is empty if the run has not stored it."""
-    if stored := run_folder.read_result(run).get("data_fingerprint"):
+    stored = run_folder.read_result(run).get("data_fingerprint")
+    if stored:
         return dict(stored)
     for folder in checkpoint.folders(run / "checkpoints"):
         with suppress(ValueError):  # `load` reports a damaged checkpoint

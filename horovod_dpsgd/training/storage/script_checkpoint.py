@@ -30,12 +30,14 @@ class ScriptCheckpoint:
 
 def find(places: list[Path], step: int | None, run: Path | None) -> ScriptCheckpoint | None:
     """Return the newest checkpoint in these folders or files, or that of a step. None if they have none at all."""
-    if missing := [place for place in places if not place.exists()]:
+    missing = [place for place in places if not place.exists()]
+    if missing:
         raise UserError(f"{missing[0]} holds no checkpoint: it is not a folder")
     paths = [path for place in places for pattern in PATTERNS for path in place.glob(pattern)]
     ages = {}
     for path in paths + [place for place in places if place.is_file()]:
-        if problem := damage(path):
+        problem = damage(path)
+        if problem:
             print(f"{path} is skipped, because it is damaged ({problem})", file=sys.stderr)
         else:
             ages[path] = _step(path), path.name.startswith("checkpoint")
