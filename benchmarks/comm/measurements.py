@@ -63,7 +63,10 @@ class Job:
         """Describe where the job runs."""
         if self.hosts:
             return f"hosts {self.hosts}"
-        return f"two hosts, {'no limit' if self.link == NO_LIMIT else self.link}" if self.link else "one node"
+        if not self.link:
+            return "one node"
+        limit = "no limit" if self.link == NO_LIMIT else self.link
+        return f"two hosts, {limit}"
 
 
 def load(job: Job, folder: Path) -> Lines:

@@ -65,7 +65,9 @@ def _compare(model: str, stopwatch: measure.Stopwatch, output: Output) -> None:
     assert isinstance(algorithm, DPSGD)
     steps()  # allocates the gradients and the momentum
     algorithm.exchange.close()
-    ways = [MESSAGES, ONE_SIDED, *[ALL_REDUCE] * (graph == "complete")]
+    ways = [MESSAGES, ONE_SIDED]
+    if graph == "complete":
+        ways.append(ALL_REDUCE)
     exchanges: dict[str, gossip.Exchange] = {}
     sent: dict[str, list[float]] = {way: [] for way in ways}
     memory: dict[str, list[float]] = {}

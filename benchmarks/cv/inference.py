@@ -124,8 +124,12 @@ class ImageClassifier(TrainedModel):
     def _read_split(self, data: Path, name: str | None, is_own: bool) -> ImageFiles:
         """Read a split as it is now. The run's own have their labels from where the run had, if it had the split."""
         if is_own:
-            tables = list(self.record.tables) if self.record else [data.name] if data.is_file() else None
-            options = self._layout_options() if tables is None else self._layout_options(manifests=tables)
+            if self.record:
+                options = self._layout_options(manifests=list(self.record.tables))
+            elif data.is_file():
+                options = self._layout_options(manifests=[data.name])
+            else:
+                options = self._layout_options()
             data = recorded.folder_of(data)
             with suppress(layouts.MissingSplit):
                 return layouts.read_split(data, name, self._classes, options, self.recipe.legacy)

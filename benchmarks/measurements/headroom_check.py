@@ -80,7 +80,12 @@ def _predicted(boundary: Boundary, rung: int) -> str:
 
 def _outcome(predicted: str, stable: int, runs: Sequence[Run]) -> list[str]:
     wanted = {"stable": len(runs), "fails": 0}.get(predicted)
-    verdict = "-" if wanted is None else "hit" if stable == wanted else "miss"
+    if wanted is None:
+        verdict = "-"
+    elif stable == wanted:
+        verdict = "hit"
+    else:
+        verdict = "miss"
     return [f"{stable} of {len(runs)}", table.median_and_range([run.error_percent for run in runs]), verdict]
 
 

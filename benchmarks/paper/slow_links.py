@@ -81,7 +81,10 @@ class SlowLinkTask:
     def _cell(self, method: Method, rate: str = "", steps: int = 0, learners: int = 0) -> Cell:
         rate = rate or self.others.get(method.label, self.rates[0])
         name = f"slow-links-{self.net.recipe}-{file_name(method.label)}-{rate}"
-        name += f"-{steps}-steps" * bool(steps) + f"-{learners}-learners" * bool(learners)
+        if steps:
+            name += f"-{steps}-steps"
+        if learners:
+            name += f"-{learners}-learners"
         argv = ("--lr", rate, *settings("eval_every=0", "eval_own=false", "checkpoint_at_end=false"))
         argv += ("--max-steps", str(steps)) if steps else ()
         return Cell(self.net, method, learners or LEARNERS, (), argv, name)

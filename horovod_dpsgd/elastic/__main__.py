@@ -78,8 +78,10 @@ class Slot:
         is_early = status in KILLED and is_young and not learner.record.get(records.HAS_TRAINED)
         self._pause = min(max(2 * self._pause, FIRST_PAUSE), LONGEST_PAUSE) if is_early else 0
         self.restart_at = time.monotonic() + self._pause
+        if not is_early:
+            return "a new learner starts"
         cause = ". Too little memory is a likely cause" if status == -signal.SIGKILL else ""
-        return "a new learner starts" + f" in {self._pause:g} s, as this one had not begun to train{cause}" * is_early
+        return f"a new learner starts in {self._pause:g} s, as this one had not begun to train{cause}"
 
 
 def main() -> int:
@@ -279,7 +281,8 @@ def _command(p: OneLineParser, args: argparse.Namespace) -> list[str]:
     if args.script is None:
         p.error("the following arguments are required: script")
     if args.module or _is_python_script(Path(args.script)):
-        return [sys.executable, *["-m"] * args.module, args.script, *args.arguments]
+        python = [sys.executable, "-m"] if args.module else [sys.executable]
+        return [*python, args.script, *args.arguments]
     if not shutil.which(args.script):
         p.error(f"there is no script {args.script}, and no such program")
     return [args.script, *args.arguments]

@@ -66,7 +66,11 @@ def create_job(args: argparse.Namespace, port: int) -> str:
     shared |= {"job": job, "places": places, "ranks_per_learner": ranks, "min_learners": args.min_learners or places}
     shared["ports"] = args.ports and f"{args.ports[0]}-{args.ports[-1]}"
     words = [f"--{key.replace('_', '-')}={value}" for key, value in shared.items() if value is not None]
-    words += [*["--no-encrypt"] * args.no_encrypt, *["-m"] * args.module, args.script, *args.arguments]
+    if args.no_encrypt:
+        words.append("--no-encrypt")
+    if args.module:
+        words.append("-m")
+    words += [args.script, *args.arguments]
     gpus = {name: value for name, value in os.environ.items() if GPU_CHOICE.fullmatch(name) and name not in variables}
     addresses = _addresses(list(routes.values()), port)
     hosts = []

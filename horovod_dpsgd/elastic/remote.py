@@ -183,7 +183,11 @@ class RemoteJob:
                 say(f"the job has ended without {name}: {problem}")
         if BAD_INPUT in self._statuses:  # learners also exit with it if the script that has ended first has left early
             return BAD_INPUT
-        return 0 if 0 in self._statuses else 128 + self._stopped_by if self._stopped_by else self._statuses[0]
+        if 0 in self._statuses:
+            return 0
+        if self._stopped_by:
+            return 128 + self._stopped_by
+        return self._statuses[0]
 
     def _poll_hosts(self) -> None:
         for host in self._hosts:

@@ -93,7 +93,10 @@ class RecipeRuns(ShortRuns):
     def command(self, name: str, algo: str, argv: Sequence[str], seed: int | str, steps: int | str) -> list[str]:
         """Return the command of a run that follows the recipe up to the peak rate, and then holds this rate."""
         recipe = ["--recipe", str(self.options.output / PILOT / CONFIG), *self._own_model, "--algo", algo]
-        recipe += NO_MIXING if algo == "ssgd" else [f"--set={RESCALE}=true"] * self._rescales
+        if algo == "ssgd":
+            recipe += NO_MIXING
+        elif self._rescales:
+            recipe.append(f"--set={RESCALE}=true")
         return self._bare(name, *recipe, *argv, "--seed", str(seed), "--max-steps", str(steps), *HOLD_PEAK_LR)
 
     def _pilot(self) -> list[str]:

@@ -134,8 +134,10 @@ class DecentralizedAccelerator(Accelerator):
 
     def _priority(self, thing: object) -> int:
         """An elastic job assumes that the first loader is the training loader, so shuffled loaders come first."""
+        if isinstance(thing, nn.Module):
+            return 0
         is_in_order = isinstance(getattr(thing, "sampler", None), SequentialSampler)
-        return 0 if isinstance(thing, nn.Module) else 2 if self._is_elastic and is_in_order else 1
+        return 2 if self._is_elastic and is_in_order else 1
 
     def prepare_data_loader(self, data_loader: Any, *args: Any, **kwargs: Any) -> Any:
         """As in `Accelerator`. An elastic job gathers nothing, so it divides only the training data."""

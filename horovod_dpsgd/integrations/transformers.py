@@ -73,7 +73,9 @@ class _MeanAtTheEnd(TrainerCallback):
 
 def _at_least_one(num_items: Any) -> Any:
     """A loss is divided by this rank's number of labels, which unlike the sum over all ranks may well be zero."""
-    return num_items.where(num_items != 0, 1) if isinstance(num_items, Tensor) else 1 if num_items == 0 else num_items
+    if isinstance(num_items, Tensor):
+        return num_items.where(num_items != 0, 1)
+    return 1 if num_items == 0 else num_items
 
 
 class _Decentralized(Trainer):

@@ -219,7 +219,8 @@ class Learners(Placement):
             across = [rank for rank in range(self.size) if self.local_rank_of(rank) == self.local_rank]
             _node_groups[self.group] = self.among(self.local_ranks), self.among(across)
         node, nodes = (replace(each, stall_timeout=self.stall_timeout) for each in _node_groups[self.group])
-        flat, bounds = node.mean(flat), [len(flat) * rank // node.size for rank in range(node.size + 1)]
+        bounds = [len(flat) * rank // node.size for rank in range(node.size + 1)]
+        flat = node.mean(flat)
         nodes._coded_mean().average_(flat, sizes, range(bounds[node.rank], bounds[node.rank + 1]))
         for rank, part in enumerate(flat.tensor_split(bounds[1:-1])):
             node.broadcast_(part, rank)

@@ -268,8 +268,9 @@ def wrapped(title: str, width: int = 40) -> str:
 
 def plain(text: str) -> str:
     """Return text that matplotlib draws as it is: $ does not begin a formula, and _ does not hide a legend entry."""
-    hidden = text.startswith("_")  # from legends, unless a zero-width space comes first
-    return "\u200b" * hidden + text.replace("$", r"\$")
+    if text.startswith("_"):  # legends leave it out, unless a zero-width space comes first
+        text = "\u200b" + text
+    return text.replace("$", r"\$")
 
 
 def accuracy_by_learner(compared: Comparison) -> Figure:

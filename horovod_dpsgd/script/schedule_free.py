@@ -38,6 +38,9 @@ def evaluating(optimizer: Any) -> Iterator[None]:
         finally:
             has_begun_to_train = not was_training and is_training(optimizer)
             # The weights are restored next. Here the optimizer only has to know at which of the two points they are
-            optimizer.train() if was_training else optimizer.eval()
+            if was_training:
+                optimizer.train()
+            else:
+                optimizer.eval()
     if has_begun_to_train:
         optimizer.train()

@@ -35,10 +35,16 @@ class Wrapper(torch.optim.Optimizer):
 
     def __setattr__(self, name: str, value: Any) -> None:
         """Set attributes on the wrapped optimizer, whose update reads them."""
-        super().__setattr__(name, value) if self._owns(name) else setattr(self.optimizer, name, value)
+        if self._owns(name):
+            super().__setattr__(name, value)
+        else:
+            setattr(self.optimizer, name, value)
 
     def __delattr__(self, name: str) -> None:
-        super().__delattr__(name) if self._owns(name) else delattr(self.optimizer, name)
+        if self._owns(name):
+            super().__delattr__(name)
+        else:
+            delattr(self.optimizer, name)
 
     def _owns(self, name: str) -> bool:
         if name in OWN or name in vars(self) or hasattr(type(self), name) or "optimizer" not in vars(self):

@@ -49,7 +49,10 @@ def move_folder(source: Path, target: Path) -> Path:
     if source.exists():
         for path in [source, *sorted(source.rglob("*"))]:
             moved = target / path.relative_to(source)
-            moved.mkdir(exist_ok=True) if path.is_dir() else path.replace(moved)
+            if path.is_dir():
+                moved.mkdir(exist_ok=True)
+            else:
+                path.replace(moved)
         sync(target)
         shutil.rmtree(source)
     for folder in filter(is_half_moved, (target, source)):

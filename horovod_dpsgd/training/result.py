@@ -83,7 +83,9 @@ def what_was_trained(result: dict[str, Any]) -> str:
     """Return the samples, learners and ranks of a result, and who was missing for how long."""
     learners = result["learners"]
     ranks = result["ranks_per_learner"]
-    who = f"{learners} learner{'s' * (learners != 1)} of {ranks} rank{'s' * (ranks != 1)}"
+    learner_noun = "learner" if learners == 1 else "learners"
+    rank_noun = "rank" if ranks == 1 else "ranks"
+    who = f"{learners} {learner_noun} of {ranks} {rank_noun}"
     parts = [f"{result['samples']:,} samples ({result['epochs']:.3g} epochs) by {who}"]
     for absence in result["missing"]:
         how = f"on {absence['host']} was missing" if absence["host"] else "never came, and was missing"

@@ -49,7 +49,9 @@ def compare(args: argparse.Namespace) -> str:
     runs = []
     if args.what == "demo":
         faults = plan.SITUATIONS["all-at-once"] | ({"rate": None, "deaths": ("killed",)} if why_not() else {})
-        name = f"{'a-slow-link,-' * bool(faults['rate'])}a-straggler-and-deaths"
+        name = "a-straggler-and-deaths"
+        if faults["rate"]:
+            name = f"a-slow-link,-{name}"
         methods = ("dpsgd", "ddp", "powersgd")
         args.jobs = 3
         runs = [plan.planned(name, method, 0, hosts=not why_not(), **faults) for method in methods]

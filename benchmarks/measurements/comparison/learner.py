@@ -93,7 +93,12 @@ def learn(run: Run, index: int, task: LanguageTask, progress: SharedProgress, fo
     model = network(task, progress.initial)
     warmup = run.settings["warmup"]
     adamw = torch.optim.AdamW(model.parameters(), run.settings["lr"], (BETA_1, run.settings["beta_2"]), fused=True)
-    method = by_torchft if run.method in OF_TORCHFT else by_ddp if run.method in BASELINES else by_dpsgd
+    if run.method in OF_TORCHFT:
+        method = by_torchft
+    elif run.method in BASELINES:
+        method = by_ddp
+    else:
+        method = by_dpsgd
     evaluations = len(EVALUATIONS)  # so that a replacement skips those that were due before it had joined
     if run.is_whole_job:
         progress.wait_for_start(index)

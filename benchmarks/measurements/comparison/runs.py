@@ -52,7 +52,8 @@ def missing(runs: Sequence[Run], results: Sequence[Result], text: str) -> list[R
         for key in sorted(fields.keys() - {"seed"}):
             if any(r.get(key) != fields[key] for r in alike):
                 raise UserError(f"{run.situation}, {run.method} was measured with other {key}: use another --output")
-        left += [run] * all(r["seed"] != run.seed for r in alike)
+        if all(r["seed"] != run.seed for r in alike):
+            left.append(run)
     return left
 
 

@@ -56,7 +56,9 @@ def check_exchange(p: argparse.ArgumentParser, args: argparse.Namespace) -> None
 
 def exchange_name(what: str, topology: str, compression: Compression) -> str:
     """Return `what`, followed by topology and compression unless they are the defaults: "gossip exchange (ring)"."""
-    options = [topology] + [f"{compression}".removesuffix(".0")] * (compression != "none")
+    options = [topology]
+    if compression != "none":
+        options.append(f"{compression}".removesuffix(".0"))
     return what if options == [Matching.name] else f"{what} ({', '.join(options)})"
 
 

@@ -39,7 +39,10 @@ class Spelling:
             return bytes.fromhex(byte[1])
         added = self._added.get(token)
         if added:
-            return b"" if added.special and self._is_chat else (" " * added.lstrip + added.content).encode()
+            if added.special and self._is_chat:
+                return b""
+            space = " " if added.lstrip else ""
+            return (space + added.content).encode()
         if self._is_byte_level:
             return name.translate(TO_LATIN_1).encode("latin-1", "replace")
         # At the start of a text, a decoder would drop the space before a word

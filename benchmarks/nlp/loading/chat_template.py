@@ -136,7 +136,8 @@ class Conversation:
         header, turn = self._last_turn(history)
         is_closed = turn.rstrip().endswith(special_tokens)
         turn = turn.rstrip() if is_closed else turn  # generation stops at the closing token
-        start, end = len(commonprefix([header, rest])), len(turn)  # noqa: RUF071 (these are not paths)
+        start = len(commonprefix([header, rest]))  # noqa: RUF071 (these are not paths)
+        end = len(turn)
         if not rest.startswith(turn):  # the template renders a last answer differently, so look for that token
             closing = self._after_mark(exchange("a", MARK) + exchange("b", "c")).lstrip()
             stops = [token for token in special_tokens if closing.startswith(token) or turn.endswith(token)]

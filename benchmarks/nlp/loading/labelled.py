@@ -127,7 +127,8 @@ def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> 
         else:
             held = _held_out(train)
             _point_out_groups(files.train, reader)
-        train, heldout = [s for s in train if s.text not in held], [s for s in train if s.text in held]
+        heldout = [s for s in train if s.text in held]
+        train = [s for s in train if s.text not in held]
     counts = Counter(label for _, label in train)
     declared = tuple(name for name in reader.schema(files.train.paths[0]) if name in counts)
     classes = declared if len(declared) == len(counts) > 1 else labels.classes(counts, data)

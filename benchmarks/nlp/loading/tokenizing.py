@@ -207,7 +207,12 @@ class ExistingTokenizer:
 
     def state(self) -> object:
         path = Path(self.place)
-        files = sorted(path.glob("*")) if path.is_dir() else [path] if path.is_file() else []
+        if path.is_dir():
+            files = sorted(path.glob("*"))
+        elif path.is_file():
+            files = [path]
+        else:
+            files = []
         state = "given", FORMAT, fingerprint(files) or self.place
         return state if self.by_lines or self.marks_answers else (*state, self.adds_line_ends)
 

@@ -73,7 +73,9 @@ def end_tokens(name: str) -> list[int]:
         ends = _read("GenerationConfig", name, may_fetch=True).eos_token_id
     except RecipeError:  # that file is optional
         ends = getattr(_read("AutoConfig", name, may_fetch=False).get_text_config(), "eos_token_id", None)
-    return ends if isinstance(ends, list) else [] if ends is None else [ends]
+    if ends is None:
+        return []
+    return ends if isinstance(ends, list) else [ends]
 
 
 def saved_config(folder: Path) -> PretrainedConfig:

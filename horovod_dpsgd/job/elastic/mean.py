@@ -230,7 +230,10 @@ class _Call:
         try:
             with self._network.downloading("a mean", self._network.training().values(), expected):
                 if self.counted and len(self.members) > 1:
-                    self._average_by_codes(all_to_all, sizes) if sizes else self._average_exactly(all_to_all)
+                    if sizes:
+                        self._average_by_codes(all_to_all, sizes)
+                    else:
+                        self._average_exactly(all_to_all)
         except _AttemptFailed:
             return False
         return True

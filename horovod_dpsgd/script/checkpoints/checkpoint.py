@@ -44,7 +44,10 @@ def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callabl
     then chooses a new first learner.
     """
     for _ in range(learners.size):
-        outcome = learners.mean_of((-1 if write() is False else 1) if is_writer() else 0)
+        own_outcome = 0
+        if is_writer():
+            own_outcome = -1 if write() is False else 1
+        outcome = learners.mean_of(own_outcome)
         if outcome:
             return outcome > 0
     return None

@@ -161,7 +161,12 @@ class Joining:
             if not (job and (needs_state or has_aged or not self._has_good_weights())):
                 break
             self._is_link_slow |= not keeps_weights  # the last weights were stale when they arrived
-            state = self._fetch(WHOLE if needs_state else WEIGHTS if self._is_link_slow else self._refresh_part)
+            if needs_state:
+                state = self._fetch(WHOLE)
+            elif self._is_link_slow:
+                state = self._fetch(WEIGHTS)
+            else:
+                state = self._fetch(self._refresh_part)
             if state and state["step"] >= algorithm.step:
                 self._leader.call(Membership.note_state_taken)
                 learner.load_part(state)

@@ -403,7 +403,8 @@ class ElasticRun(Run):
             state["optimizer"] = optimizer = self.optimizer_state(with_base=True)
             if is_reduced and self.codable(part):
                 del self._without_estimates(optimizer[DECENTRALIZED])["fingerprint"]
-                optimizer["state"], state["idle_updates"] = {}, IDLE_UPDATES if optimizer["state"] else 0
+                state["idle_updates"] = IDLE_UPDATES if optimizer["state"] else 0
+                optimizer["state"] = {}
         return state
 
     def codable(self, part: str) -> list[torch.Tensor]:

@@ -232,7 +232,9 @@ class Recipe(BaseModel):
         return is_taken and not (self.mix_moments or self.diagnostics)
 
     def _check_mixing(self, takes: Collection[str]) -> None:
-        used = self.mixing.used() + ["mixing_strength"] * (self.mixing_strength_end is not None)
+        used = self.mixing.used()
+        if self.mixing_strength_end is not None:
+            used.append("mixing_strength")
         if "power_sgd_rank" in takes and self.compression == "bfloat16" and not self.power_sgd_rank:
             used.remove("compression")  # DDP's other communication hook
         for key in (key for key in used if key not in takes):

@@ -69,5 +69,10 @@ def _training_layers(model: nn.Module) -> dict[nn.Module, str]:
 
 
 def _remedies(recipe: Recipe, ranks: int, samples: int) -> str:
-    other_way = "lower accumulate, or " if recipe.accumulate > 1 else "start fewer ranks, or " * (ranks > 1)
+    if recipe.accumulate > 1:
+        other_way = "lower accumulate, or "
+    elif ranks > 1:
+        other_way = "start fewer ranks, or "
+    else:
+        other_way = ""
     return f"{other_way}use --batch-size {samples * ranks * recipe.accumulate} or more"

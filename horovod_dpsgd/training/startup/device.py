@@ -86,8 +86,9 @@ def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
     kernels.configure(recipe.fast_kernels)
     failure = failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners)
     if failure:
-        may_help = "OutOfMemoryError" in failure and not recipe.auto_accumulate
-        return failure + ". A larger value of accumulate may fit" * may_help
+        if "OutOfMemoryError" in failure and not recipe.auto_accumulate:
+            return f"{failure}. A larger value of accumulate may fit"
+        return failure
     accumulate = max(ranks.gather(needed[0]))
     if accumulate > recipe.accumulate:
         recipe.accumulate = accumulate

@@ -116,7 +116,8 @@ def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, s
     if not result:
         return None
     steps: int = result["steps"]
-    done = (newest.step if newest else 0) if saves_at_end else steps
+    saved = newest.step if newest else 0
+    done = saved if saves_at_end else steps
     return steps if done >= total or result["ended"] == "diverged" else None
 
 

@@ -22,7 +22,9 @@ def check_classes(trained: Sequence[str], task: Task) -> None:
     pairs = enumerate(zip_longest(trained, task.class_names))
     changed = {index: (old, new) for index, (old, new) in pairs if old != new}
     changes = [f"output {index} was {old!r} and is now {new!r}" for index, (old, new) in changed.items()]
-    listed = ", ".join(changes[:MAX_LISTED] + ["..."] * (len(changes) > MAX_LISTED))
+    listed = ", ".join(changes[:MAX_LISTED])
+    if len(changes) > MAX_LISTED:
+        listed += ", ..."
     if len(trained) != len(task.class_names) or any(old in task.class_names for old, _ in changed.values()):
         raise DataError(f"the run was trained on other classes ({listed}): restore their names, or start a new run")
     if changes:
