@@ -73,7 +73,8 @@ def _compare(model: str, stopwatch: measure.Stopwatch, output: Output) -> None:
     memory: dict[str, list[float]] = {}
 
     def one_round(way: str) -> float:
-        algorithm.exchange, sent_before = exchanges[way], measure.bytes_sent()
+        algorithm.exchange = exchanges[way]
+        sent_before = measure.bytes_sent()
         algorithm.exchange.restart(0)
         seconds = stopwatch.once(steps, calls, lead=1)
         algorithm.exchange.settle()

@@ -40,7 +40,8 @@ if __name__ == "__main__":
     train, test = (MNIST(sys.argv[1], is_train) for is_train in (True, False))
     orders = {"random": torch.arange(len(train)), "by class": train.targets.argsort(stable=True)}
     for split, (algo, compression) in product(orders, [("ssgd", "none"), ("dpsgd", "none"), ("dpsgd", 64)]):
-        os.environ["DPSGD_ALGO"], own = algo, orders[split].tensor_split(dpsgd.size())[dpsgd.rank()]
+        os.environ["DPSGD_ALGO"] = algo
+        own = orders[split].tensor_split(dpsgd.size())[dpsgd.rank()]
         losses = [heldout_loss(train, test, own, seed, compression) for seed in SEEDS]
         if dpsgd.rank() == 0:
             print(f"{split}, {algo}, compression={compression}: {median_and_range(losses, 3)}")

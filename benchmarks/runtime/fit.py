@@ -156,7 +156,8 @@ def _fit_link(cluster: Cluster, remote: Lines) -> None:
         raise UserError(f"{remote.name} has no {GOSSIP} by matchings, or no all-reduce")
     reducing = between_two(horovod or mpi, ALL_REDUCE_MESSAGES)
     message = min(reducing.start, between_two(mpi, ALL_REDUCE_MESSAGES).start) if mpi else reducing.start
-    cluster.link, cluster.link_all_reduce = between_two(gossip), Cost(message, reducing.per_byte)
+    cluster.link = between_two(gossip)
+    cluster.link_all_reduce = Cost(message, reducing.per_byte)
     cluster.negotiation_seconds = ALL_REDUCE_MESSAGES * (reducing.start - message)
 
 

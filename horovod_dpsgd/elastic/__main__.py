@@ -340,7 +340,9 @@ def _complete(p: OneLineParser, args: argparse.Namespace) -> None:
     try:
         args.secret = options.read_secret(args.secret_file)
         if not args.meet:
-            args.meet, args.job, args.secret = [free_address()], uuid.uuid4().hex, args.secret or secrets.token_hex()
+            args.meet = [free_address()]
+            args.job = uuid.uuid4().hex
+            args.secret = args.secret or secrets.token_hex()
         args.address = options.own_address(args.meet, args.listen, args.advertise)
         options.check_ports(args.ports or options.ANY_PORT, args.meet, args.learners)
         options.advertised(args.advertise, args.ports or options.ANY_PORT)

@@ -56,7 +56,9 @@ class Host:
         self._rest = b""
         self.is_attached = False
         self._sent: dict[str, object] = {}
-        self._unsent, self._errors_seen, self._heard_at = b"", 0, time.monotonic()
+        self._unsent = b""
+        self._errors_seen = 0
+        self._heard_at = time.monotonic()
         command = ["ssh", ssh.WITHOUT_MASTER, *self._command[1:]] if self._avoids_master else self._command
         pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": self._errors}
         self.process = launching.start(command, bufsize=0, start_new_session=True, **pipes)  # spared by Ctrl-C
@@ -130,7 +132,8 @@ class Host:
             say(f"{self.name} is {'lost' if self.was_reached else 'unreachable'}, and is tried again: {problem}")
         has_lasted = self.is_attached and time.monotonic() > self.retry_at + LONGEST_PAUSE
         self._pause = FIRST_PAUSE if has_lasted else min(max(2 * self._pause, FIRST_PAUSE), LONGEST_PAUSE)
-        self.problem, self.retry_at = problem, time.monotonic() + self._pause
+        self.problem = problem
+        self.retry_at = time.monotonic() + self._pause
 
 
 class RemoteJob:

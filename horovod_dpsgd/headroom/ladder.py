@@ -24,7 +24,8 @@ class Baseline:
     def __init__(self, pilot: Run) -> None:
         self.config: dict[str, Any] = pilot.result["config"]
         self.ranks = pilot.ranks
-        self.lr, self.batch = self.config["lr"], self.config["batch_size"]
+        self.lr = self.config["lr"]
+        self.batch = self.config["batch_size"]
         steps_per_epoch = round(pilot.result["steps"] / pilot.result["epochs"])
         self.samples: int = steps_per_epoch * self.batch  # of an epoch, in whole batches
         self.warmup = self.warmup_at(self.batch)

@@ -53,7 +53,8 @@ def run(namespace: dict[str, Any]) -> None:
     spec = TrialSpec(**json.loads(os.environ[TRIAL]))
     script = Path(spec.script).absolute()
     os.environ.update({ALGO: spec.algo, TRIAL: str(replace(spec, script=str(script)))})
-    sys.argv[0], sys.path[0] = spec.script, str(script.resolve().parent)
+    sys.argv[0] = spec.script
+    sys.path[0] = str(script.resolve().parent)
     namespace.update(__file__=str(script), __package__=None, __doc__=None)
     trial = begin()
     try:

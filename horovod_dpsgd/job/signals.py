@@ -93,7 +93,8 @@ class Requests:
 
     def save_every(self, minutes: Minutes) -> None:
         """Start the clock that asks for checkpoints. With "auto" its interval follows the time that `saving` takes."""
-        self._is_auto, self._saved_at = minutes == "auto", time.monotonic()
+        self._is_auto = minutes == "auto"
+        self._saved_at = time.monotonic()
         self.save_seconds = 60 * (AUTO_MINUTES if minutes == "auto" else minutes)
 
     def is_overdue(self) -> bool:

@@ -55,7 +55,8 @@ class Reader:
                     if self._batches is None or is_behind:
                         self._batches = self._open() if self._taken and not is_behind else self._seek()
                     batch = next(self._batches)
-                self._taken, positions.passes = self._taken + 1, self._pass
+                self._taken = self._taken + 1
+                positions.passes = self._pass
                 self._left_at = _marks(self._batches) if self._to_watch else None
                 yield batch
         self._batches = None

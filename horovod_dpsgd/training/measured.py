@@ -56,7 +56,8 @@ class StepRecord:
 
         The sums are in float64; the times are NaN if it took no step in that range. The stored losses are cleared.
         """
-        (steps, losses, times), sums = self.take(), torch.zeros(end - first, dtype=torch.float64)
+        (steps, losses, times) = self.take()
+        sums = torch.zeros(end - first, dtype=torch.float64)
         return sums.index_add_(0, torch.tensor(steps, dtype=torch.int64) - first, losses), times
 
     def take(self) -> tuple[list[int], Tensor, dict[str, float]]:

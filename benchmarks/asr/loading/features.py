@@ -41,7 +41,8 @@ def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
                 raise DataError(f"{path} has {file.samplerate:,} samples per second: its header is damaged")
             if 1 < file.channels < (excerpt.channel or 0):
                 raise DataError(f"{path} has {file.channels} channels, not {excerpt.channel}")
-            subtype, between = file.subtype, excerpt.rate or file.samplerate
+            subtype = file.subtype
+            between = excerpt.rate or file.samplerate
             blocks = _resampled_blocks(_blocks(file, excerpt, peaks), file.samplerate, between)
             sound = np.concatenate([np.empty(0, np.float32), *_resampled_blocks(blocks, between, rate)])
     except (OSError, RuntimeError, TypeError) as error:  # soundfile's own errors are RuntimeErrors

@@ -103,7 +103,8 @@ def learn(run: Run, index: int, task: LanguageTask, progress: SharedProgress, fo
     if run.is_whole_job:
         progress.wait_for_start(index)
     for step in method(run, TrainingState(index, model, adamw, folder, lambda: run.is_whole_job and passed() >= 1)):
-        progress.batches[index], progress.pids[index] = step.batches, os.getpid()
+        progress.batches[index] = step.batches
+        progress.pids[index] = os.getpid()
         if run.batch_seconds:  # else the time of a step is measured, and the copy would count
             progress.publish(index, model)
         progress.wait_for_start(index)

@@ -91,7 +91,8 @@ def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: in
             try:
                 result = store.append(vars(run) | future.result() | {"jobs": jobs, "text": text.name})
             except (MachineError, TimeoutExpired) as error:
-                failed, outcome = failed + 1, f"FAILED: {error}"
+                failed = failed + 1
+                outcome = f"FAILED: {error}"
             else:
                 outcome = f"loss {result['losses'][-1]} after {result['batches'][-1]:.0f} batches"
             say(f"{number} of {len(runs)}, {name}: {outcome}")

@@ -38,7 +38,9 @@ COLUMNS = {"batches": 0, "time spent computing, %": 1, "MB that a site sends": 1
 
 
 def learn(args: argparse.Namespace) -> None:
-    (kind, compression), seed, folder = args.learner[0].split(), int(args.learner[1]), Path(args.learner[2])
+    (kind, compression) = args.learner[0].split()
+    seed = int(args.learner[1])
+    folder = Path(args.learner[2])
     keys = {"device": "cpu", "max_steps": args.steps, "warmup": args.steps // 4}
     keys |= {"data_dir": args.data_dir} if args.data_dir else {"synthetic": True}
     recipe = recipe_file.load("novels-cpu", ROOT / "benchmarks/nlp/recipes", keys)

@@ -102,7 +102,8 @@ def observe(folder: Path, launchers: dict[str, subprocess.Popen[bytes]]) -> dict
     costs["leave"] = longest_pause(LEAVE_AT, staying)
     (folder / "vacancy").touch()
     wait(lambda: any(lines(host)[-1][2] > 1e-3 for host in staying))
-    costs["join"], reached = (time.time() - lines(SPARE)[0][0]) / STEP_SECONDS, lines(staying[0])[-1][1]
+    costs["join"] = (time.time() - lines(SPARE)[0][0]) / STEP_SECONDS
+    reached = lines(staying[0])[-1][1]
     for launcher in launchers.values():
         launcher.terminate()
     wait(lambda: all(launcher.poll() is not None for launcher in launchers.values()))

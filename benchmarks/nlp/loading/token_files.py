@@ -89,7 +89,8 @@ def _map(folder: Path, verify: bool) -> Tokens | None:
     """Map the cached tokens. Return None if they are missing or damaged."""
     try:
         manifest = json.loads((folder / MANIFEST).read_text())
-        path, dtype = folder / TOKENS, np.dtype(manifest["dtype"])
+        path = folder / TOKENS
+        dtype = np.dtype(manifest["dtype"])
         checksum = manifest["sha256"]  # only complete tokens have one
         if path.stat().st_size != manifest["tokens"] * dtype.itemsize or (verify and sha256(path) != checksum):
             return None
@@ -101,7 +102,9 @@ def _map(folder: Path, verify: bool) -> Tokens | None:
             f"{warning} ({count:,} of {manifest['lines']:,} records, first in {place})"
             for warning, (count, place) in manifest.get("warnings", {}).items()
         )
-        words, lines, digest = manifest["words"], manifest["lines"], manifest["tokenizer"]
+        words = manifest["words"]
+        lines = manifest["lines"]
+        digest = manifest["tokenizer"]
         return Tokens(numbers, counts, words, lines, digest, warnings, folder / FILE)
     except (OSError, ValueError, KeyError, TypeError):
         return None
@@ -163,7 +166,8 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
 def _resumed(folder: Path, encoder: Encoder) -> Progress:
     """Return the progress of an unfinished attempt, if it used the same tokenizer and its tokens are all on disk."""
     with suppress(OSError, ValueError, TypeError):
-        done, size = Progress(**json.loads((folder / MANIFEST).read_text())), (folder / TOKENS).stat().st_size
+        done = Progress(**json.loads((folder / MANIFEST).read_text()))
+        size = (folder / TOKENS).stat().st_size
         if done.tokenizer == encoder.digest and size >= done.tokens * np.dtype(done.dtype).itemsize:
             return done
     for name in (MANIFEST, TOKENS):  # they are not overwritten, because another run may have mapped the tokens

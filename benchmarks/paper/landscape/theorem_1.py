@@ -28,7 +28,9 @@ class Smoothing(Picture):
     def measure(self, point: Point) -> Point:
         manifests = self.checkpoints[point["run"]]
         number = next(i for i, manifest in enumerate(manifests) if manifest.step == point["step"])
-        manifest, seed, pairs = manifests[number], self.options.seed, self.options.pairs
+        manifest = manifests[number]
+        seed = self.options.seed
+        pairs = self.options.pairs
         spread = self.landscape.spread(manifest)
         before = self.landscape.enter(manifests[number - 1]) if number else None
         w = self.landscape.enter(manifest)

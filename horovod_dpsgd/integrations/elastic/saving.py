@@ -69,7 +69,8 @@ def save_state_atomically(accelerator: Any, output_dir: Any, save: Callable[[str
     def is_writer() -> bool:
         return bool(accelerator.is_local_main_process if project.save_on_each_node else accelerator.is_main_process)
 
-    project.automatic_checkpoint_naming, is_local = False, accelerator.mean.has_local_checkpoints
+    project.automatic_checkpoint_naming = False
+    is_local = accelerator.mean.has_local_checkpoints
     try:
         with accelerator.mean.saving(is_local), accelerator.mean.pinned():
             if is_local:
@@ -88,7 +89,8 @@ def save_locally(accelerator: Any, folder: Path, save: Callable[[str], object], 
     Learners that share a disk replace each other's files. So each keeps its optimizer's state, which includes its
     weights, under a second name. Collective among the learner's ranks.
     """
-    (optimizer,), leader = accelerator.mean.optimizers, connect().leader
+    (optimizer,) = accelerator.mean.optimizers
+    leader = connect().leader
     step = optimizer.steps_taken
     prefix = f".learner-{leader.place}.partial-"
 

@@ -77,7 +77,8 @@ class BatchCount:
                 # A learner that is ahead has not waited at that stop, but may be waiting at its current step. The jump
                 # ends one step before that, so that the script gets there with an ordinary step
                 reached = min(reached, max(min(self.stops), furthest - 1))
-            self._can_save, reached = False, max(step, reached)
+            self._can_save = False
+            reached = max(step, reached)
             network.note(batches=[self.origin, *counts], step=reached)
         return reached
 

@@ -52,7 +52,8 @@ class Leader:
             return [(self.membership.place, self.membership.options)] * ranks.size
 
         self.place, self.options = ranks.scatter(start)
-        self.stage, self.training = int(Stage.STARTING), [self.place]
+        self.stage = int(Stage.STARTING)
+        self.training = [self.place]
 
     def call(self, work: Callable[[Membership], Result]) -> Result:
         """Return the leader's result of `work` on all ranks."""

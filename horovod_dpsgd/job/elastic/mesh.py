@@ -110,7 +110,8 @@ class Discovery(ABC):
         options = self.options
         rendezvous_port = self.options.meet[0].port
         self._listener = listen(ip_address, [port for port in options.ports if port != rendezvous_port])
-        self.options, port = replace(options, listen=ip_address), self._listener.getsockname()[1]
+        self.options = replace(options, listen=ip_address)
+        port = self._listener.getsockname()[1]
         public_port = options.published[options.ports.index(port)] if options.published else port
         self.address = Address(options.advertise or ip_address, public_port)
         self._rendezvous = self.address._replace(port=rendezvous_port)

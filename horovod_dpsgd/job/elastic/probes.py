@@ -31,7 +31,8 @@ class Probes:
         self._numbers = itertools.count()
         self._awaited: dict[Peer, int] = {}  # the number of each one's probe
         self._fast: set[Peer] = set()  # those whose links have been found to `outrun_codes`
-        network.handlers[PROBE], network.handlers[ECHO] = self._answer, self._receive
+        network.handlers[PROBE] = self._answer
+        network.handlers[ECHO] = self._receive
 
     def would_arrive(self, nbytes: float, peers: Collection[Peer], steps: float) -> bool:
         """Return whether this many bytes, from all `peers` together, would take at most so many steps of the job."""

@@ -101,7 +101,8 @@ class WriterRole:
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
         """Call it after a mean of the weights, and after the means of numbers that follow before the next step."""
-        self._members, self._quorum = members, self._network.options.quorum
+        self._members = members
+        self._quorum = self._network.options.quorum
         self._others = self._network.training()
         self._has_averaged |= is_of_weights and not self._network.saving_what
 

@@ -45,7 +45,8 @@ class ErasedAverageCheck(StepObserver):
         # Trial steps cannot judge master weights: they overwrite the model's, but are averaged themselves
         erases = None if algorithm.masters.of else algorithm.rescaler.traits.erases
         erased = set(map(id, compress(algorithm.held_parameters(), erases or ())))
-        self._may_refuse, may_warn = erases is not None, algorithm.learners.rank == 0
+        self._may_refuse = erases is not None
+        may_warn = algorithm.learners.rank == 0
         watched = [(id(t) in erased if self._may_refuse else may_warn, may_warn) for t in self._sample.tensors]
         # Whether the optimizer, and whether the script, may erase the averages of each tensor: [2, tensors]
         self._watched = self._suspects = torch.tensor(watched, device="cpu").T
@@ -73,7 +74,8 @@ class ErasedAverageCheck(StepObserver):
         if self._left is None:
             return
         changes = torch.stack([self._rest, self._sample.read() - self._left + self._shift, self._shift]).cpu()
-        (*rests, shifts), moved = self._sample.norms(changes), self._sample.norms(changes[2].sign())
+        (*rests, shifts) = self._sample.norms(changes)
+        moved = self._sample.norms(changes[2].sign())
         self._suspects = self._suspects & (torch.stack(rests) < shifts / 2) & (moved.square().round() >= MIN_MOVED)
         self._left = None
         self._seen = self._seen + 1

@@ -39,7 +39,8 @@ class ModelUsage:
     @contextmanager
     def averaging(self) -> Iterator[None]:
         """Inside the block the model holds the mean. It has no hooks then, which torch.jit.script would refuse."""
-        self._has_averaged, had_hooks = True, bool(self._handles)
+        self._has_averaged = True
+        had_hooks = bool(self._handles)
         was_averaging = self.is_averaging
         self.is_averaging = True
         self._remove_hooks()

@@ -174,7 +174,9 @@ class BatchShareCheck:
         counts = self._membership.count.by_place
         training = membership.network.training()
         if self._watched != (training, membership.count.origin):
-            self._watched, self._before, self._since = (training, membership.count.origin), counts, time.monotonic()
+            self._watched = (training, membership.count.origin)
+            self._before = counts
+            self._since = time.monotonic()
         batches = {place: counts[place] - self._before[place] for place in (membership.place, *training)}
         total = sum(batches.values())
         is_early = time.monotonic() < self._since + WATCHED_SECONDS

@@ -20,7 +20,10 @@ class SchedulerCorrection:
 
     def note_step(self, advance: int) -> None:
         """Call it after a learner's step, before the script steps the scheduler. advance: the job's steps in it."""
-        self._advance, self._position, self._ends, self._is_due = advance, _position(self._scheduler), 0, True
+        self._advance = advance
+        self._position = _position(self._scheduler)
+        self._ends = 0
+        self._is_due = True
         self._is_after_epoch = False
         if not advance:
             groups = self._scheduler.optimizer.param_groups

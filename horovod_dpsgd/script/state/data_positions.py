@@ -67,7 +67,9 @@ class DataPositions:
                     before, now,
                 )  # fmt: skip
             self.batches = [-(-max(self.batches) * before // now)] * len(self.batches)
-        self.width, self.ranks, self.has_batch_size = width, ranks, bool(batch_size)
+        self.width = width
+        self.ranks = ranks
+        self.has_batch_size = bool(batch_size)
 
     def restart(self) -> None:
         self.batches = [0] * len(self.batches)
@@ -81,7 +83,8 @@ class DataPositions:
                 batches, self.per_step,
             )  # fmt: skip
         self._is_loaded = self._is_size_assumed = False
-        self.per_step, self.most_per_step = batches, max(batches, self.most_per_step)
+        self.per_step = batches
+        self.most_per_step = max(batches, self.most_per_step)
         self.update(step)
 
     def update(self, step: int) -> None:

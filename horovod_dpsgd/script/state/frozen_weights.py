@@ -73,7 +73,8 @@ class SavedWeights:
 
     def save(self, with_base: bool = False) -> dict[str, Any]:
         """with_base: whether to leave nothing out, unless `averaged()` could not restore the base."""
-        (model, wrapped), frozen = self._state(), self.frozen()
+        (model, wrapped) = self._state()
+        frozen = self.frozen()
         at_start = frozen if self._at_start is None else self._at_start
         # A run that resumed with a merged base would have its adapter twice
         merged = {name: at_start[name] for name in self._merged if name in at_start}
@@ -86,7 +87,8 @@ class SavedWeights:
 
     def completed(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return all weights from the result of `save`, with this model's names."""
-        (model, wrapped), left_out = self._state(), saved.get("unchanged") or saved["left_out"]
+        (model, wrapped) = self._state()
+        left_out = saved.get("unchanged") or saved["left_out"]
         weights = saved["model"] | saved["wrapped"]
         names = own_names([*weights, *left_out], model | wrapped)
         self.expected = {names[name]: value for name, value in left_out.items()}

@@ -189,7 +189,9 @@ class StateSync:
             progress |= algorithm.trained_alone.state_dict()
         loaded = self._loaded._replace(weights=weights, weights_may_differ=self.weights_may_differ, progress=progress)
         everyone: list[Loaded] = algorithm.learners.fixed_group.gather(loaded)
-        self.is_reached, self.weights_may_differ, self._loaded = True, True, Loaded(self._loaded.name)
+        self.is_reached = True
+        self.weights_may_differ = True
+        self._loaded = Loaded(self._loaded.name)
         first = everyone[0]
         if all(peer.saved_by == peer.name for peer in everyone):
             for peer in everyone:

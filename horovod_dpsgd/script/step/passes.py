@@ -121,7 +121,8 @@ class PassCounter:
     def _note_backward(self, gradient: Tensor) -> None:
         if not self.is_paused:
             self.check_gradients()
-            self._gradient, self._version = gradient, tensors.version(gradient)
+            self._gradient = gradient
+            self._version = tensors.version(gradient)
             self._backward_passes = self._backward_passes + 1
             self.has_continued = True
             self._all_backward += 1
@@ -181,7 +182,9 @@ class PassCounter:
 
     def note_not_averaged(self) -> None:
         """Call it after a step that has not averaged. If other scripts took it after all, it counts as skipped."""
-        self.has_discarded, self._collectives_at_pass, self._collectives_at_step = True, self.collectives(), -math.inf
+        self.has_discarded = True
+        self._collectives_at_pass = self.collectives()
+        self._collectives_at_step = -math.inf
 
     def watch(self, candidates: list[Tensor]) -> None:
         """Move the hook to the last of these parameters, or remove it."""

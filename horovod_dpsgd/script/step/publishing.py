@@ -81,7 +81,8 @@ class PublishTiming:
             changes, sees_forward, are_late = zip(*everyone, strict=True)
             # One change is not enough: some layers initialize themselves in their first forward pass
             self.is_late = any(are_late) or (any(changes) and self._has_failed)
-            self.sees_forward, self._has_failed = any(sees_forward), any(changes)
+            self.sees_forward = any(sees_forward)
+            self._has_failed = any(changes)
             self._is_on_trial = not self.is_late and (any(changes) or False not in changes)
         elif self._mailbox and not self.is_late and self._algorithm.step % NOTICE == 0:
             for _, step in iter(self._mailbox.receive, None):

@@ -94,7 +94,8 @@ class SkipDetector:
         # Counting a wrong guess would end a loop on `steps_taken` early. Under MPI, not counting a right one could hang
         # that loop, in a collective call that this library cannot see
         is_uncounted = self.is_polled and not (expects_proof or now.ddp_passes or self._learners.group.uses_mpi)
-        self._uncounted, self._collectives_at_presumption = self.uncounted + is_uncounted, passes.collectives()
+        self._uncounted = self.uncounted + is_uncounted
+        self._collectives_at_presumption = passes.collectives()
         self._presumed = self._presumed + 1
         self._is_presumed_now = not passes.has_continued
         return True
@@ -249,4 +250,5 @@ class SkipDetector:
         return Question(step, Position(self.passes.collectives() + 1), "collectives")
 
     def _withdraw_presumption(self) -> None:
-        self._presumed, self._uncounted = self._presumed - 1, max(0, self.uncounted - 1)
+        self._presumed = self._presumed - 1
+        self._uncounted = max(0, self.uncounted - 1)

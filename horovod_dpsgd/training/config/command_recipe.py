@@ -90,7 +90,8 @@ def _overrides(args: argparse.Namespace, stored: Recipe | None, speaks: bool = T
     for key in sorted(settings.keys() & options):
         outcome = "the last one wins (up to version 0.5, --set did)"
         if stored and _was_started_with(stored, key, settings[key]):
-            overrides[key], outcome = settings[key], f"the run resumes with its stored value, {settings[key]}"
+            overrides[key] = settings[key]
+            outcome = f"the run resumes with its stored value, {settings[key]}"
         if settings[key] != options[key] and speaks and environment_local_rank() == 0:
             both = f"--set {key}={settings[key]} is followed by --{key.replace('_', '-')} {options[key]}"
             say(f"warning: {both}: {outcome}")

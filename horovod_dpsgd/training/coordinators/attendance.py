@@ -30,7 +30,8 @@ class Attendance:
     def begin(self, step: int) -> None:
         """Call it before the first step. Steps of a checkpoint that has no attendance count as complete."""
         self.samples += (step - self._step) * self._global_batch
-        self._step, self._counted_at = step, time.monotonic()
+        self._step = step
+        self._counted_at = time.monotonic()
 
     def count(self, step: int) -> None:
         """Call it after each step of this learner, with the step of the job. Collective among the learner's ranks."""
@@ -65,8 +66,10 @@ class Attendance:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._step = state["step"]
         self.samples = state["samples"]
-        self._hosts, self._missed = dict(state["hosts"]), dict(state["missed"])
-        self._present, self._counted_at = [], time.monotonic()
+        self._hosts = dict(state["hosts"])
+        self._missed = dict(state["missed"])
+        self._present = []
+        self._counted_at = time.monotonic()
 
 
 def _hosts_of_training(membership: Membership) -> dict[int, str]:

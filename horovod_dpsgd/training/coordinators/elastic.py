@@ -75,7 +75,8 @@ class ElasticCoordinator(Coordinator):
             local_checkpoints=recipe.local_checkpoints,
             **vars(make_settings(recipe, task.samples, learners.size, learners.node_of).mixing),
         )
-        self.algorithm, self._run = self.optimizer.algorithm, cast(ElasticRun, self.optimizer._run)
+        self.algorithm = self.optimizer.algorithm
+        self._run = cast(ElasticRun, self.optimizer._run)
         self._run.require_equal(consistency.code_digests())
         self._save_every = recipe.checkpoint_every or state.total_steps
         self._metrics: list[dict[str, float]] = []

@@ -35,7 +35,8 @@ class FixedCoordinator(Coordinator):
         recipe = self.recipe
         learners = self.learners
         self.algorithm = make_algorithm(recipe, self.task.samples, state.model, learners)
-        self.optimizer, self.network = self.algorithm.optimizer, self.algorithm.network(self.network)
+        self.optimizer = self.algorithm.optimizer
+        self.network = self.algorithm.network(self.network)
         seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation
         self._requests = requests
         self._request = Asked.NOTHING

@@ -55,7 +55,8 @@ class Manifest:
         try:
             keys = upgrade.manifest(json.loads((folder / MANIFEST).read_text()), folder)
             files = {str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()}
-            step, learners = int(keys["step"]), int(keys["learners"])
+            step = int(keys["step"])
+            learners = int(keys["learners"])
             manifest = cls(folder, step, learners, files, dict(keys["data"]), keys["temporary"])
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
