@@ -6,6 +6,14 @@ from horovod_dpsgd.job.seeds import generator, seed_everything, seed_for
 from horovod_dpsgd.job.shutdown import abort, refuse
 
 __all__ = [
-    "STALL_TIMEOUT", "CallError", "Learners", "abort", "describe", "generator", "refuse", "seed_everything", "seed_for",
+    "STALL_TIMEOUT",
+    "CallError",
+    "Learners",
+    "abort",
+    "describe",
+    "generator",
+    "refuse",
+    "seed_everything",
+    "seed_for",
     "start",
-]  # fmt: skip
+]

@@ -139,11 +139,20 @@ def _compare(args: argparse.Namespace, workload: Workload, learners: Learners, o
             by = _exchange_of(algo, args)
             exposed = learners.mean_of(np.median(each.exposed)) if each.exposed else None
             row = dict(
-                algo=algo, **by, model=args.model, batch=workload.samples, image_size=args.image_size,
-                learners=learners.size, nodes=learners.nodes, **times[algo].row(beside), exposed=exposed,
-                local_alone=local_alone, ratio_to_alone=times[algo].median / local_alone,
-                local_beside=beside.median, background_cost=beside.median / local_alone,
-            )  # fmt: skip
+                algo=algo,
+                **by,
+                model=args.model,
+                batch=workload.samples,
+                image_size=args.image_size,
+                learners=learners.size,
+                nodes=learners.nodes,
+                **times[algo].row(beside),
+                exposed=exposed,
+                local_alone=local_alone,
+                ratio_to_alone=times[algo].median / local_alone,
+                local_beside=beside.median,
+                background_cost=beside.median / local_alone,
+            )
             output.row(**row)
             name = shared_options.exchange_name(algo, **by) if by else algo
             rows.append([name, duration(row["seconds"]), over_local(row), duration(exposed) if exposed else "-"])

@@ -30,16 +30,35 @@ def _with_epochs(outcomes: Outcomes) -> Iterator[str]:
 
 
 EXPERIMENTS = [
-    Experiment("figure-1b", "asr", "2 h", "speech: SSGD, SSGD*, DPSGD where SSGD collapses",
-               partial(tables.best_noise, LOSS),
-               cpu=by_rate([READ_SPEECH], 256, [8], with_noise(1e-3, 1e-2, 3e-2, 0.1)),
-               paper=by_rate([SWB300], 8192, [32], with_noise(1e-3, 3e-3, 1e-2, 3e-2, 0.1))),  # Section 4.3 has 0.01
-    Experiment("table-2", "asr", "1 h", "speech: batch size, linear scaling", _with_epochs,
-               cpu=TABLE_2_CPU, paper=TABLE_2),
-    Experiment("figure-10", "asr", "1 h", "speech: loss by step, Table 2's runs", partial(tables.curves, LOSS),
-               cpu=TABLE_2_CPU, paper=TABLE_2),
+    Experiment(
+        "figure-1b",
+        "asr",
+        "2 h",
+        "speech: SSGD, SSGD*, DPSGD where SSGD collapses",
+        partial(tables.best_noise, LOSS),
+        cpu=by_rate([READ_SPEECH], 256, [8], with_noise(1e-3, 1e-2, 3e-2, 0.1)),
+        paper=by_rate([SWB300], 8192, [32], with_noise(1e-3, 3e-3, 1e-2, 3e-2, 0.1)),  # Section 4.3 has 0.01
+    ),
+    Experiment(
+        "table-2", "asr", "1 h", "speech: batch size, linear scaling", _with_epochs, cpu=TABLE_2_CPU, paper=TABLE_2
+    ),
+    Experiment(
+        "figure-10",
+        "asr",
+        "1 h",
+        "speech: loss by step, Table 2's runs",
+        partial(tables.curves, LOSS),
+        cpu=TABLE_2_CPU,
+        paper=TABLE_2,
+    ),
     # At the linearly scaled rate, a half, a quarter and an eighth of it
-    Experiment("table-4", "asr", "2.5 h", "speech: learning rate, largest batch", SWEEP_REPORT,
-               cpu=by_rate([READ_SPEECH], 256, (8, 4, 2, 1)),
-               paper=by_rate([SWB300], 4096, (16, 8, 4, 2)) + by_rate([SWB300, SWB2000], 8192, (32, 16, 8, 4))),
-]  # fmt: skip
+    Experiment(
+        "table-4",
+        "asr",
+        "2.5 h",
+        "speech: learning rate, largest batch",
+        SWEEP_REPORT,
+        cpu=by_rate([READ_SPEECH], 256, (8, 4, 2, 1)),
+        paper=by_rate([SWB300], 4096, (16, 8, 4, 2)) + by_rate([SWB300, SWB2000], 8192, (32, 16, 8, 4)),
+    ),
+]

@@ -112,36 +112,105 @@ USUAL_REST = ("epochs=51", "decay_epochs=[43,48]")  # after the long warm-up, as
 SWEEP_REPORT = partial(tables.sweep_report, ACCURACY, "rate")
 BEST_NOISE = partial(tables.best_noise, ACCURACY)
 ROWS = [
-    Experiment("figure-1a", "cv", "1.5 h", "CNN: accuracy of SSGD, SSGD*, DPSGD where SSGD collapses", BEST_NOISE,
-               cpu=NOISE_CPU,  # the best noise is not known before
-               paper=by_rate([EFFICIENTNET], 8192, [64], with_noise(0.04))),
-    Experiment("table-1", "cv", "5 h", "CNNs: batch size, linear scaling", SWEEP_REPORT,
-               cpu=TABLE_1_CPU, paper=TABLE_1),
-    Experiment("figure-9", "cv", "5 h", "CNNs: accuracy by step, Table 1's runs", partial(tables.curves, ACCURACY),
-               cpu=TABLE_1_CPU, paper=TABLE_1),
-    Experiment("table-3", "cv", "4 h", "CNNs: learning rate, largest batch", SWEEP_REPORT,
-               cpu=by_rate([PLAIN, PLAIN_BN], 1024, (64, *RATES)),  # one more, to see the limits of both algorithms
-               paper=by_rate(ROUGH, 8192, RATES)),
-    Experiment("table-9", "cv", "5 h", "EfficientNet-B0 on CIFAR-10: learning rate", SWEEP_REPORT,
-               cpu=by_rate([EFFICIENTNET_CPU], 1024, RATES),
-               paper=by_rate([EFFICIENTNET], 8192, (64, 32, 16, 8))),  # not confirmed: the appendix could not be read
-    Experiment("table-10", "cv", "2 h", "CNNs with residuals: batch size, linear scaling", SWEEP_REPORT,
-               cpu=by_batch([RESNET18_CPU], (256, 512, 1024), base=32),
-               paper=by_batch(SMOOTH, (2048, 4096, 8192), base=256)),
-    Experiment("noise-injection", "cv", "1.5 h", "CNN: the grid of SSGD*'s noise (Section 4.3)", BEST_NOISE,
-               cpu=NOISE_CPU, paper=by_rate([EFFICIENTNET], 8192, [64], NOISY) + by_rate(ROUGH, 8192, [32], NOISY)),
-    Experiment("lamb", "cv", "3 h", "CNN: LAMB under SSGD and DPSGD beside SGD", SWEEP_REPORT,
-               cpu=_beside_lamb(PLAIN, 1024, 0.00625), paper=_beside_lamb(VGG11, 8192, 0.01)),
+    Experiment(
+        "figure-1a",
+        "cv",
+        "1.5 h",
+        "CNN: accuracy of SSGD, SSGD*, DPSGD where SSGD collapses",
+        BEST_NOISE,
+        cpu=NOISE_CPU,  # the best noise is not known before
+        paper=by_rate([EFFICIENTNET], 8192, [64], with_noise(0.04)),
+    ),
+    Experiment(
+        "table-1", "cv", "5 h", "CNNs: batch size, linear scaling", SWEEP_REPORT, cpu=TABLE_1_CPU, paper=TABLE_1
+    ),
+    Experiment(
+        "figure-9",
+        "cv",
+        "5 h",
+        "CNNs: accuracy by step, Table 1's runs",
+        partial(tables.curves, ACCURACY),
+        cpu=TABLE_1_CPU,
+        paper=TABLE_1,
+    ),
+    Experiment(
+        "table-3",
+        "cv",
+        "4 h",
+        "CNNs: learning rate, largest batch",
+        SWEEP_REPORT,
+        cpu=by_rate([PLAIN, PLAIN_BN], 1024, (64, *RATES)),  # one more, to see the limits of both algorithms
+        paper=by_rate(ROUGH, 8192, RATES),
+    ),
+    Experiment(
+        "table-9",
+        "cv",
+        "5 h",
+        "EfficientNet-B0 on CIFAR-10: learning rate",
+        SWEEP_REPORT,
+        cpu=by_rate([EFFICIENTNET_CPU], 1024, RATES),
+        paper=by_rate([EFFICIENTNET], 8192, (64, 32, 16, 8)),  # not confirmed: the appendix could not be read
+    ),
+    Experiment(
+        "table-10",
+        "cv",
+        "2 h",
+        "CNNs with residuals: batch size, linear scaling",
+        SWEEP_REPORT,
+        cpu=by_batch([RESNET18_CPU], (256, 512, 1024), base=32),
+        paper=by_batch(SMOOTH, (2048, 4096, 8192), base=256),
+    ),
+    Experiment(
+        "noise-injection",
+        "cv",
+        "1.5 h",
+        "CNN: the grid of SSGD*'s noise (Section 4.3)",
+        BEST_NOISE,
+        cpu=NOISE_CPU,
+        paper=by_rate([EFFICIENTNET], 8192, [64], NOISY) + by_rate(ROUGH, 8192, [32], NOISY),
+    ),
+    Experiment(
+        "lamb",
+        "cv",
+        "3 h",
+        "CNN: LAMB under SSGD and DPSGD beside SGD",
+        SWEEP_REPORT,
+        cpu=_beside_lamb(PLAIN, 1024, 0.00625),
+        paper=_beside_lamb(VGG11, 8192, 0.01),
+    ),
     # Without limits: after four epochs a slow start cannot be told from a failure
-    Experiment("cifar10", "cv", "4 h", "CIFAR-10: all ten networks by batch size",
-               partial(tables.sweep_report, ACCURACY, "batch size", limits=False),
-               cpu=[cell.plus(*SHORT) for cell in by_batch(ALL_CPU, (256, 1024), base=32)],
-               paper=by_batch(ALL, (1024, 2048, 4096, 8192), base=128)),
-    Experiment("long-warmup", "cv", "2 h", "CNN: ten times the warm-up", SWEEP_REPORT,
-               by_rate([PLAIN], 1024, (64, *RATES)) + _longer("ten times the warm-up", (128, 64, 32), 51, *USUAL_REST)),
-    Experiment("no-momentum", "cv", "1.5 h", "CNN: ten times the warm-up, without momentum", SWEEP_REPORT,
-               _longer("ten times the warm-up, no momentum", (128, 64, 32), 51, *USUAL_REST, "momentum=0")),
-    Experiment("long-runs", "cv", "1 h", "CNN: five times the steps", SWEEP_REPORT,
-               _longer("five times the steps", [64], 108, "epochs=120", "decay_epochs=[80,105]")),
-]  # fmt: skip
+    Experiment(
+        "cifar10",
+        "cv",
+        "4 h",
+        "CIFAR-10: all ten networks by batch size",
+        partial(tables.sweep_report, ACCURACY, "batch size", limits=False),
+        cpu=[cell.plus(*SHORT) for cell in by_batch(ALL_CPU, (256, 1024), base=32)],
+        paper=by_batch(ALL, (1024, 2048, 4096, 8192), base=128),
+    ),
+    Experiment(
+        "long-warmup",
+        "cv",
+        "2 h",
+        "CNN: ten times the warm-up",
+        SWEEP_REPORT,
+        by_rate([PLAIN], 1024, (64, *RATES)) + _longer("ten times the warm-up", (128, 64, 32), 51, *USUAL_REST),
+    ),
+    Experiment(
+        "no-momentum",
+        "cv",
+        "1.5 h",
+        "CNN: ten times the warm-up, without momentum",
+        SWEEP_REPORT,
+        _longer("ten times the warm-up, no momentum", (128, 64, 32), 51, *USUAL_REST, "momentum=0"),
+    ),
+    Experiment(
+        "long-runs",
+        "cv",
+        "1 h",
+        "CNN: five times the steps",
+        SWEEP_REPORT,
+        _longer("five times the steps", [64], 108, "epochs=120", "decay_epochs=[80,105]"),
+    ),
+]
 EXPERIMENTS = [replace(row, cpu=[*map(evaluated, row.cpu)], paper=[*map(evaluated, row.paper)]) for row in ROWS]

@@ -72,9 +72,17 @@ def _report(outcomes: Outcomes) -> list[str]:
 
 
 EXPERIMENTS = [
-    Experiment("first-comparison", "first-comparison", "2 min", "digits: SSGD fails far more often than DPSGD",
-               _report, CELLS, demo=seed_by_seed(CELLS, "cpu", range(3)), key_columns=by_result),
-]  # fmt: skip
+    Experiment(
+        "first-comparison",
+        "first-comparison",
+        "2 min",
+        "digits: SSGD fails far more often than DPSGD",
+        _report,
+        CELLS,
+        demo=seed_by_seed(CELLS, "cpu", range(3)),
+        key_columns=by_result,
+    ),
+]
 
 
 def main() -> None:

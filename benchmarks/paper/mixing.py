@@ -120,12 +120,36 @@ def _figure(outcomes: Outcomes) -> Figure:
 
 
 EXPERIMENTS = [
-    Experiment("mixing-mnist", "mixing", "1 h", "mnist: loss and bytes by way of averaging", _loss_and_bytes,
-               _digits(["1", "0.1"], _variants(COMPLETE, COMPLETE_AFTER))),  # the recipe has complete averaging
-    Experiment("mixing-cifar10", "mixing", "4 h", "cifar10: loss and bytes by way of averaging", _loss_and_bytes,
-               _images([16, 4], _variants(PAIRS, PAIRS_AFTER))),
-    Experiment("mixing-novels", "mixing", "4 h", "novels: loss and bytes by way of averaging", _loss_and_bytes,
-               _text([25, 100], _variants(PAIRS, PAIRS_AFTER))),
-    Experiment("mechanism", "mixing", "2 h", "where DPSGD's gain comes from: weights, moments, order", _causes,
-               _digits(["1"], CAUSES) + _text([25], CAUSES + LOWER_RATES) + _images([16], CAUSES)),
-]  # fmt: skip
+    Experiment(
+        "mixing-mnist",
+        "mixing",
+        "1 h",
+        "mnist: loss and bytes by way of averaging",
+        _loss_and_bytes,
+        _digits(["1", "0.1"], _variants(COMPLETE, COMPLETE_AFTER)),  # the recipe has complete averaging
+    ),
+    Experiment(
+        "mixing-cifar10",
+        "mixing",
+        "4 h",
+        "cifar10: loss and bytes by way of averaging",
+        _loss_and_bytes,
+        _images([16, 4], _variants(PAIRS, PAIRS_AFTER)),
+    ),
+    Experiment(
+        "mixing-novels",
+        "mixing",
+        "4 h",
+        "novels: loss and bytes by way of averaging",
+        _loss_and_bytes,
+        _text([25, 100], _variants(PAIRS, PAIRS_AFTER)),
+    ),
+    Experiment(
+        "mechanism",
+        "mixing",
+        "2 h",
+        "where DPSGD's gain comes from: weights, moments, order",
+        _causes,
+        _digits(["1"], CAUSES) + _text([25], CAUSES + LOWER_RATES) + _images([16], CAUSES),
+    ),
+]

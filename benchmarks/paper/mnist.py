@@ -122,14 +122,31 @@ def _of_waiting(cell: Cell, runs: Sequence[Run]) -> Line:
 
 
 EXPERIMENTS = [
-    Experiment("figure-2", "figure-2", "40 min", "MNIST: loss, effective rate, weight variance (Section 2.2)",
-               _figure_2, [BY_SSGD, BY_DPSGD, *BY_NOISE.values()], key_columns=by_result,
-               demo=[cell.job(0) for cell in (BY_SSGD, BY_DPSGD, BY_NOISE[BEST_NOISE])]),
+    Experiment(
+        "figure-2",
+        "figure-2",
+        "40 min",
+        "MNIST: loss, effective rate, weight variance (Section 2.2)",
+        _figure_2,
+        [BY_SSGD, BY_DPSGD, *BY_NOISE.values()],
+        key_columns=by_result,
+        demo=[cell.job(0) for cell in (BY_SSGD, BY_DPSGD, BY_NOISE[BEST_NOISE])],
+    ),
     Experiment("figure-4", "figure-2", "5 min", "MNIST: noise strengths in DPSGD (Appendix B)", _figure_4, [BY_DPSGD]),
-    Experiment("mnist-recipes", "mnist-recipes", "30 min", "MNIST: what Section 2.2 leaves open, varied one by one",
-               lambda outcomes: [outcomes.table(_of_variant)],
-               [_variant(variant, method) for variant in VARIANTS for method in (SSGD, COMPLETE)]),
-    Experiment("mnist-adpsgd", "mnist-adpsgd", "20 min", "MNIST: AD-PSGD beside DPSGD, also with a slow learner",
-               lambda outcomes: [outcomes.table(_of_waiting)],
-               [Cell(MLP, method, LEARNERS, folder_name=file_name(method.label)) for method in WAITING]),
-]  # fmt: skip
+    Experiment(
+        "mnist-recipes",
+        "mnist-recipes",
+        "30 min",
+        "MNIST: what Section 2.2 leaves open, varied one by one",
+        lambda outcomes: [outcomes.table(_of_variant)],
+        [_variant(variant, method) for variant in VARIANTS for method in (SSGD, COMPLETE)],
+    ),
+    Experiment(
+        "mnist-adpsgd",
+        "mnist-adpsgd",
+        "20 min",
+        "MNIST: AD-PSGD beside DPSGD, also with a slow learner",
+        lambda outcomes: [outcomes.table(_of_waiting)],
+        [Cell(MLP, method, LEARNERS, folder_name=file_name(method.label)) for method in WAITING],
+    ),
+]

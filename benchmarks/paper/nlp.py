@@ -35,17 +35,50 @@ def _in_one_panel(outcomes: Outcomes) -> Iterator[str]:
 
 
 EXPERIMENTS = [
-    Experiment("figure-1c", "nlp", "40 min", "language: SSGD, SSGD*, DPSGD where SSGD collapses",
-               partial(tables.best_noise, LOSS),
-               cpu=by_warmup([NOVELS], [25], NOISY), paper=by_warmup([WIKITEXT], [75], NOISY)),
-    Experiment("figure-3", "nlp", "20 min", "language: loss at short warm-ups", _in_one_panel,
-               cpu=by_warmup([NOVELS], [25]) + by_warmup([NOVELS], [10], [DPSGD]),
-               paper=by_warmup([WIKITEXT], [75]) + by_warmup([WIKITEXT], [25], [DPSGD])),
-    Experiment("table-5", "nlp", "1 h", "language: length of warm-up", SWEEP_REPORT,
-               cpu=by_warmup([NOVELS], WARMUPS_CPU), paper=by_warmup([WIKITEXT], WARMUPS)),
-    Experiment("layer-norm-init", "nlp", "1.5 h", "language: warm-up, LayerNorm gains drawn or 1", SWEEP_REPORT,
-               cpu=by_warmup([NOVELS, NOVELS_DRAWN], WARMUPS_CPU), paper=by_warmup([WIKITEXT, WIKITEXT_ONES], WARMUPS)),
+    Experiment(
+        "figure-1c",
+        "nlp",
+        "40 min",
+        "language: SSGD, SSGD*, DPSGD where SSGD collapses",
+        partial(tables.best_noise, LOSS),
+        cpu=by_warmup([NOVELS], [25], NOISY),
+        paper=by_warmup([WIKITEXT], [75], NOISY),
+    ),
+    Experiment(
+        "figure-3",
+        "nlp",
+        "20 min",
+        "language: loss at short warm-ups",
+        _in_one_panel,
+        cpu=by_warmup([NOVELS], [25]) + by_warmup([NOVELS], [10], [DPSGD]),
+        paper=by_warmup([WIKITEXT], [75]) + by_warmup([WIKITEXT], [25], [DPSGD]),
+    ),
+    Experiment(
+        "table-5",
+        "nlp",
+        "1 h",
+        "language: length of warm-up",
+        SWEEP_REPORT,
+        cpu=by_warmup([NOVELS], WARMUPS_CPU),
+        paper=by_warmup([WIKITEXT], WARMUPS),
+    ),
+    Experiment(
+        "layer-norm-init",
+        "nlp",
+        "1.5 h",
+        "language: warm-up, LayerNorm gains drawn or 1",
+        SWEEP_REPORT,
+        cpu=by_warmup([NOVELS, NOVELS_DRAWN], WARMUPS_CPU),
+        paper=by_warmup([WIKITEXT, WIKITEXT_ONES], WARMUPS),
+    ),
     # Where SSGD fails, down to where, at the paper's scale, DPSGD fails too
-    Experiment("mixed-moments", "nlp", "20 min", "language: DPSGD, Adam's moments local or mixed", SWEEP_REPORT,
-               cpu=by_warmup([NOVELS], (25, 10, 5), MOMENTS), paper=by_warmup([WIKITEXT], (75, 25, 15), MOMENTS)),
-]  # fmt: skip
+    Experiment(
+        "mixed-moments",
+        "nlp",
+        "20 min",
+        "language: DPSGD, Adam's moments local or mixed",
+        SWEEP_REPORT,
+        cpu=by_warmup([NOVELS], (25, 10, 5), MOMENTS),
+        paper=by_warmup([WIKITEXT], (75, 25, 15), MOMENTS),
+    ),
+]

@@ -39,11 +39,29 @@ def _by_rate(net: Net, usual: float, usual_for_lora: float) -> list[Cell]:
 SWEEP_REPORT = partial(tables.sweep_report, limits=False)
 SLOW = SlowLinkTask(_lora(GPT2, "--max-steps", "60"), ("0.004", "0.002"), {"DDP": "0.002"})
 EXPERIMENTS = [
-    Experiment("pretrained-gpt2", "pretrained", "40 min", "fine-tuning: distilgpt2 on novels",
-               partial(SWEEP_REPORT, LOSS, "rate"), _by_rate(GPT2, 5e-5, 5e-4)),
-    Experiment("pretrained-resnet", "pretrained", "40 min", "fine-tuning: ResNet-18 on CIFAR-10",
-               partial(SWEEP_REPORT, ACCURACY, "rate"), _by_rate(RESNET, 1e-3, 1e-3)),
-    Experiment("pretrained-encoder", "pretrained", "40 min", "fine-tuning: MiniLM tells novels apart",
-               partial(SWEEP_REPORT, ACCURACY, "rate"), _by_rate(ENCODER, 5e-5, 5e-4)),
+    Experiment(
+        "pretrained-gpt2",
+        "pretrained",
+        "40 min",
+        "fine-tuning: distilgpt2 on novels",
+        partial(SWEEP_REPORT, LOSS, "rate"),
+        _by_rate(GPT2, 5e-5, 5e-4),
+    ),
+    Experiment(
+        "pretrained-resnet",
+        "pretrained",
+        "40 min",
+        "fine-tuning: ResNet-18 on CIFAR-10",
+        partial(SWEEP_REPORT, ACCURACY, "rate"),
+        _by_rate(RESNET, 1e-3, 1e-3),
+    ),
+    Experiment(
+        "pretrained-encoder",
+        "pretrained",
+        "40 min",
+        "fine-tuning: MiniLM tells novels apart",
+        partial(SWEEP_REPORT, ACCURACY, "rate"),
+        _by_rate(ENCODER, 5e-5, 5e-4),
+    ),
     SLOW.experiment("slow-links-gpt2", "pretrained"),
-]  # fmt: skip
+]

@@ -151,16 +151,41 @@ def _costs(_cells: Sequence[Cell], scale: Scale, _seeds: Sequence[int]) -> list[
 
 
 EXPERIMENTS = [
-    Experiment("runtime", "runtime", "6 h", "time of SSGD, DPSGD, AD-PSGD, LAMB; stragglers", _report,
-               cpu=[*(cell for n in (2, 4, 8, 16) for cell in setting(MLP, n)),
-                    *(cell for how in ("slow", "jitter") for cell in setting(MLP, 4, disturbed=how)),
-                    *(cell for n in (2, 4) for link in ("1gbit", "400mbit") for cell in setting(MLP, n, link))],
-               paper=[cell for how in DISTURBED for cell in setting(CIFAR10, 16, disturbed=how)],
-               key_columns=lambda cell, _run: {"run": cell.name}),
-    Experiment("appendix-f", "appendix-f", "30 min", "a short part of runtime: a straggler and a slow link", _report,
-               cpu=[cell for link, how in product(("10gbit", "400mbit"), ("", "slow"))
-                    for cell in setting(SHORT, 2, link, how) if cell.method != METHODS["ssgd-lamb"]],
-               results="runtime", key_columns=lambda cell, _run: {"run": cell.name}),
-    Experiment("table-6", "table-6", "10 min", "all networks: sizes, step and epoch times",
-               lambda outcomes: map(model_costs.report, outcomes.loaded.measured), plan=_costs),
-]  # fmt: skip
+    Experiment(
+        "runtime",
+        "runtime",
+        "6 h",
+        "time of SSGD, DPSGD, AD-PSGD, LAMB; stragglers",
+        _report,
+        cpu=[
+            *(cell for n in (2, 4, 8, 16) for cell in setting(MLP, n)),
+            *(cell for how in ("slow", "jitter") for cell in setting(MLP, 4, disturbed=how)),
+            *(cell for n in (2, 4) for link in ("1gbit", "400mbit") for cell in setting(MLP, n, link)),
+        ],
+        paper=[cell for how in DISTURBED for cell in setting(CIFAR10, 16, disturbed=how)],
+        key_columns=lambda cell, _run: {"run": cell.name},
+    ),
+    Experiment(
+        "appendix-f",
+        "appendix-f",
+        "30 min",
+        "a short part of runtime: a straggler and a slow link",
+        _report,
+        cpu=[
+            cell
+            for link, how in product(("10gbit", "400mbit"), ("", "slow"))
+            for cell in setting(SHORT, 2, link, how)
+            if cell.method != METHODS["ssgd-lamb"]
+        ],
+        results="runtime",
+        key_columns=lambda cell, _run: {"run": cell.name},
+    ),
+    Experiment(
+        "table-6",
+        "table-6",
+        "10 min",
+        "all networks: sizes, step and epoch times",
+        lambda outcomes: map(model_costs.report, outcomes.loaded.measured),
+        plan=_costs,
+    ),
+]

@@ -75,8 +75,16 @@ class SlowLinkTask:
     def experiment(self, name: str, folder: str) -> Experiment:
         tuning = [self._cell(method, rate) for method in METHODS for rate in self.rates]
         cells = list(dict.fromkeys([*tuning, *self._rows]))
-        return Experiment(name, folder, "1 h", "time and loss over a slow link", self.report, cells,
-                          plan=self.jobs, key_columns=lambda _cell, run: {"run": run.folder.name})  # fmt: skip
+        return Experiment(
+            name,
+            folder,
+            "1 h",
+            "time and loss over a slow link",
+            self.report,
+            cells,
+            plan=self.jobs,
+            key_columns=lambda _cell, run: {"run": run.folder.name},
+        )
 
     def _cell(self, method: Method, rate: str = "", steps: int = 0, learners: int = 0) -> Cell:
         rate = rate or self.others.get(method.label, self.rates[0])
@@ -101,8 +109,17 @@ class SlowLinkTask:
         methods = [(method.label, *steps[method], self._cell(method).job(0).arguments) for method in METHODS]
         name = f"slow-links-{self.net.recipe}-{link}"
         arguments = (self.net.area, json.dumps(methods))
-        return LinkCosts(name, "benchmarks/paper/link_costs.py", LEARNERS, arguments, LEARNERS, link, uses_mpi=False,
-                         files=("costs.jsonl",), ended="costs.jsonl")  # fmt: skip
+        return LinkCosts(
+            name,
+            "benchmarks/paper/link_costs.py",
+            LEARNERS,
+            arguments,
+            LEARNERS,
+            link,
+            uses_mpi=False,
+            files=("costs.jsonl",),
+            ended="costs.jsonl",
+        )
 
     def jobs(self, cells: Sequence[Cell], _scale: Scale, seeds: Sequence[int]) -> list[Job]:
         """Return the runs on one host, then those over the links. Runs that can share a launch follow each other."""

@@ -220,36 +220,74 @@ def _parser() -> OneLineParser:
     add = p.add_argument
     where = p.add_mutually_exclusive_group().add_argument
     where("--learners", type=count, metavar="N", help="the number of learners to start on this host")
-    where("-H", "--hosts", "--host", type=hostfile.from_list, metavar="HOST:SLOTS,...",
-          help="start one process for each slot of these hosts, by ssh")  # fmt: skip
+    where(
+        "-H",
+        "--hosts",
+        "--host",
+        type=hostfile.from_list,
+        metavar="HOST:SLOTS,...",
+        help="start one process for each slot of these hosts, by ssh",
+    )
     where("--hostfile", "-hostfile", dest="hosts", type=hostfile.from_file, metavar="FILE", help="like -H, from a file")
     where("--attach", metavar="JOB", help="watch or stop a job that -H has started from this host")
-    add("-np", "--num-proc", type=count, metavar="N",
-        help="the number of processes, on this host or in the first slots of -H (default: all slots)")  # fmt: skip
-    add("-x", dest="variables", action="append", default=[], metavar="NAME[=VALUE]",
-        help="with -H: set this environment variable on all hosts (most are forwarded anyway)")  # fmt: skip
+    add(
+        "-np",
+        "--num-proc",
+        type=count,
+        metavar="N",
+        help="the number of processes, on this host or in the first slots of -H (default: all slots)",
+    )
+    add(
+        "-x",
+        dest="variables",
+        action="append",
+        default=[],
+        metavar="NAME[=VALUE]",
+        help="with -H: set this environment variable on all hosts (most are forwarded anyway)",
+    )
     add("-p", "--ssh-port", type=count, metavar="PORT", help="with -H: the port of ssh")
     add("-i", "--ssh-identity-file", type=Path, metavar="FILE", help="with -H: the private key for ssh")
-    add("--ranks-per-learner", type=count, metavar="K",
+    add(
+        "--ranks-per-learner",
+        type=count,
+        metavar="K",
         help="the number of processes of each learner, the same on all hosts (default: 1; with several hosts in -H, "
-        "the greatest common divisor of their slots)")  # fmt: skip
+        "the greatest common divisor of their slots)",
+    )
     add("--first-place", type=count_from_zero, metavar="N", help="take the places from N on (default: any free ones)")
     add("--places", type=count, metavar="N", help="the maximum number of learners on all hosts; required with --meet")
     add("--meet", type=options.addresses, metavar="HOST:PORT,...", help="rendezvous addresses, the same on all hosts")
     add("--secret-file", type=Path, metavar="FILE", help="holds the job's shared secret (default: $DPSGD_SECRET)")
     add("--no-encrypt", action="store_true", help="use no TLS between hosts; pass it on all hosts of a trusted network")
-    add("--listen", type=options.host, metavar="ADDRESS",
-        help="the address on which learners listen (default: the one that reaches --meet)")  # fmt: skip
-    add("--advertise", metavar="HOST[:PORT,...]",
-        help="the address other hosts connect to (default: --listen), and the public numbers of --ports")  # fmt: skip
+    add(
+        "--listen",
+        type=options.host,
+        metavar="ADDRESS",
+        help="the address on which learners listen (default: the one that reaches --meet)",
+    )
+    add(
+        "--advertise",
+        metavar="HOST[:PORT,...]",
+        help="the address other hosts connect to (default: --listen), and the public numbers of --ports",
+    )
     add("--ports", type=options.ports, metavar="FIRST-LAST", help="ports to listen on, one per learner (default: any)")
     add("--job", default="", metavar="NAME", help="only learners with the same job name can join (default: --meet)")
     add("--min-learners", type=count, metavar="N", help="start training once N have connected (default: --learners)")
     add("--quorum", type=count, metavar="N", help="with fewer than N learners, pause and finally fail (default: 1)")
-    add("--silence", type=options.silence, default=options.SILENCE, metavar="SECONDS",
-        help="the heartbeat timeout, after which a learner counts as dead (default: %(default)s)")  # fmt: skip
-    add("--max-restarts", type=count_from_zero, default=3, metavar="N",
-        help="how often in a row a learner is restarted after an error (default: %(default)s)")  # fmt: skip
+    add(
+        "--silence",
+        type=options.silence,
+        default=options.SILENCE,
+        metavar="SECONDS",
+        help="the heartbeat timeout, after which a learner counts as dead (default: %(default)s)",
+    )
+    add(
+        "--max-restarts",
+        type=count_from_zero,
+        default=3,
+        metavar="N",
+        help="how often in a row a learner is restarted after an error (default: %(default)s)",
+    )
     add("--grace", type=amount, default=0, metavar="SECONDS", help="time from SIGTERM to SIGKILL (default: no limit)")
     add("--events", type=Path, metavar="FILE", help="append joins, lost learners and saves to FILE, as JSON lines")
     add("-m", "--module", action="store_true", help="the script is the name of a module, as with `python -m`")

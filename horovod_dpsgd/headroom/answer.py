@@ -87,12 +87,21 @@ def give(search: Search) -> None:
         if last_line:
             reason += f' At your learning rate a run of {algo.upper()} stopped with "{last_line}".'
     paragraph = f"{reason} {_certainty(search, asks_to_act=seen.learns and verdict != 'leave')}"
-    values = asdict(runs.options) | runs.facts | {
-        "command": runs.options.command(), "steps": runs.steps, "seeds": runs.seeds, "advice": verdict,
-        "reason": paragraph, "remarks": runs.remarks(), "dpsgd_helps": seen.limits, "loss_change": seen.loss,
-        "speed": seen.speed, "steps_a_second": {algo: _speeds(search, algo) for algo in ALGORITHMS},
-        "algorithms": {algo: _every_run(search, algo) for algo in ALGORITHMS}, "verdict": paragraph,
-    }  # fmt: skip
+    values = asdict(runs.options) | runs.facts
+    values |= {
+        "command": runs.options.command(),
+        "steps": runs.steps,
+        "seeds": runs.seeds,
+        "advice": verdict,
+        "reason": paragraph,
+        "remarks": runs.remarks(),
+        "dpsgd_helps": seen.limits,
+        "loss_change": seen.loss,
+        "speed": seen.speed,
+        "steps_a_second": {algo: _speeds(search, algo) for algo in ALGORITHMS},
+        "algorithms": {algo: _every_run(search, algo) for algo in ALGORITHMS},
+        "verdict": paragraph,
+    }
     if not runs.has_recipe:  # for backward compatibility, two keys have another format for such scripts
         rungs = {algo: [r | {"rate": r["value"]} for r in values["algorithms"][algo]["rungs"]] for algo in ALGORITHMS}
         values |= {"verdict": verdict, "algorithms": rungs}

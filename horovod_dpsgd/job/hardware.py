@@ -40,8 +40,11 @@ def limit_threads(learners: Learners) -> None:
         log.warning(
             "each learner on %s computes with %d threads, but its share of the CPUs is %d: OMP_NUM_THREADS=%d may be "
             "much faster",
-            learners.hosts[learners.rank], threads, share, share,
-        )  # fmt: skip
+            learners.hosts[learners.rank],
+            threads,
+            share,
+            share,
+        )
 
 
 def _share_of_cpus(learners: Learners) -> int:

@@ -302,8 +302,10 @@ def _learners(compared: Comparison) -> dict[str, Any] | None:
         rows.append((setting.name, [*accuracies, DISTANCE.cell(setting.runs)]))
     if not rows:
         return None
-    alt_text = ". ".join(f"{name}: {cells[0]['median']} at w_a, learners {cells[2]['median']} to {cells[3]['median']}"
-                      for name, cells in rows)  # fmt: skip
+    alt_text = ". ".join(
+        f"{name}: {cells[0]['median']} at w_a, learners {cells[2]['median']} to {cells[3]['median']}"
+        for name, cells in rows
+    )
     figure = figures.accuracy_by_learner(compared)
     what = Markup("Dots: the weights of each learner; bar: the model at w<sub>a</sub>, their mean.")
     return {"rows": rows, "figure": _figure(figure, "learners", "Held-out accuracy by learner", what, alt_text)}

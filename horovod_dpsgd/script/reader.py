@@ -70,8 +70,9 @@ class Reader:
                 self._to_watch = 0
                 log.warning(
                     "the script also reads from the iterator that it gave to the optimizer. These batches are not "
-                    "counted, so a resumed run would train on them again. %s", HOW_TO_ACCUMULATE,
-                )  # fmt: skip
+                    "counted, so a resumed run would train on them again. %s",
+                    HOW_TO_ACCUMULATE,
+                )
 
     def _seek(self) -> Iterator[Any]:
         loader = self.loader

@@ -206,8 +206,9 @@ class Run:
             if self.is_first:
                 log.warning(
                     "checkpoints take %.0f %% of the time, since all learners wait for their mean. With "
-                    "local_checkpoints=True each saves its own state, and nothing is sent", 100 * share,
-                )  # fmt: skip
+                    "local_checkpoints=True each saves its own state, and nothing is sent",
+                    100 * share,
+                )
 
     def checkpoint(self) -> dict[str, Any] | None:
         """Return a copy of the first learner's state, with whole tensors, on the process that writes it. Collective."""

@@ -22,13 +22,22 @@ MPI_RANK_VARIABLES = ("OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK")
 # another launcher may have started these. Slurm's come after MPI's, because the shell of a batch job has a rank too.
 # Last are those that users also set themselves.
 LOCAL_RANK_VARIABLES = (
-    "HOROVOD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_RANK", "MPI_LOCALRANKID", "PMI_LOCAL_RANK", "SLURM_LOCALID",
+    "HOROVOD_LOCAL_RANK",
+    "OMPI_COMM_WORLD_LOCAL_RANK",
+    "MPI_LOCALRANKID",
+    "PMI_LOCAL_RANK",
+    "SLURM_LOCALID",
     "LOCAL_RANK",
-)  # fmt: skip
+)
 RANK_VARIABLES = ("HOROVOD_RANK", "ROLE_RANK", *MPI_RANK_VARIABLES, "SLURM_PROCID", "RANK")
 SIZE_VARIABLES = (
-    "HOROVOD_SIZE", "ROLE_WORLD_SIZE", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE", "SLURM_STEP_NUM_TASKS", "WORLD_SIZE",
-)  # fmt: skip
+    "HOROVOD_SIZE",
+    "ROLE_WORLD_SIZE",
+    "OMPI_COMM_WORLD_SIZE",
+    "PMI_SIZE",
+    "SLURM_STEP_NUM_TASKS",
+    "WORLD_SIZE",
+)
 
 RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT", "RANK", "WORLD_SIZE")  # what PyTorch's env:// reads
 OUTERMOST = ("<module>", "_run_module_as_main")  # the first frame of `python script.py`, and of `python -m`

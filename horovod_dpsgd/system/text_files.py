@@ -21,8 +21,12 @@ MARK = "\ufeff"
 GZIP = b"\x1f\x8b"
 LFS_POINTER = b"version https://git-lfs.github.com/spec/"  # what a clone without Git LFS has in place of a large file
 PACKED = {  # the magic number of each format, and the program that unpacks it
-    b"BZh": "bunzip2", b"\xfd7zXZ\0": "unxz", b"\x28\xb5\x2f\xfd": "unzstd", b"PK\3\4": "unzip", b"7z\xbc\xaf": "7z x",
-}  # fmt: skip
+    b"BZh": "bunzip2",
+    b"\xfd7zXZ\0": "unxz",
+    b"\x28\xb5\x2f\xfd": "unzstd",
+    b"PK\3\4": "unzip",
+    b"7z\xbc\xaf": "7z x",
+}
 UTF_8 = "utf-8"
 SHOWN = 20  # characters that an error message shows before bytes that are not text
 MARKS = {  # UTF-32 comes first: one of its marks begins like one of UTF-16's

@@ -138,5 +138,9 @@ def _samples(rate: str) -> int:
 
 
 KNOWN: dict[str, Callable[[Sequence[str]], tuple[str, Excerpt]]] = {
-    "sph2pipe": _sph2pipe, "flac": _flac, "sox": _sox, "wav-copy": _copied, "cat": _copied,
-}  # fmt: skip
+    "sph2pipe": _sph2pipe,
+    "flac": _flac,
+    "sox": _sox,
+    "wav-copy": _copied,
+    "cat": _copied,
+}

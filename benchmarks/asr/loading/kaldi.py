@@ -42,9 +42,17 @@ log = logging.getLogger(__name__)
 
 IVECTOR_PERIOD = 10  # frames for each row of an online i-vector matrix: Kaldi's default
 UNREADABLE = (
-    OSError, ValueError, AssertionError, KeyError, IndexError, EOFError, RuntimeError, TypeError,
-    struct.error, zlib.error,
-)  # fmt: skip
+    OSError,
+    ValueError,
+    AssertionError,
+    KeyError,
+    IndexError,
+    EOFError,
+    RuntimeError,
+    TypeError,
+    struct.error,
+    zlib.error,
+)
 OFFSET_AND_ROWS = re.compile(r"(?::(\d+))?(\[[\d:, ]*\])?$")  # where an array is in an archive
 BINARY = b" \0B"  # what follows the name of an array that is not written as text
 MAX_NAME_BYTES = 2**12

@@ -157,9 +157,14 @@ class PreparedWriter:
         if silence and not 0 <= min(silence) <= max(silence) < states:
             raise DataError(f"silence states {', '.join(map(str, silence))}: there are only states 0 to {states - 1}")
         manifest = Manifest(
-            data, states, silence, self.streams, self.frame_type,
-            {name: writer.finish(states) for name, writer in self.parts.items()}, made_by=made_by,
-        )  # fmt: skip
+            data,
+            states,
+            silence,
+            self.streams,
+            self.frame_type,
+            {name: writer.finish(states) for name, writer in self.parts.items()},
+            made_by=made_by,
+        )
         for name, part in manifest.parts.items():
             if not part.utterances and name in PARTS:
                 why = f"{_reasons(part)}; {self.parts[name].main_cause()}" if part.skipped else "there was none"

@@ -113,10 +113,20 @@ def by_torchft(run: Run, learner: TrainingState) -> Iterator[Step]:
     timeout = timedelta(seconds=run.settings.get("timeout", TIMEOUT))
     store = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
     manager = Float16Manager(
-        torchft.ProcessGroupGloo(timeout), learner.load_state_dict, learner.state_dict,
-        min_replica_size=1, replica_id=str(learner.rank), use_async_quorum=run.method != "diloco", init_sync=False,
-        rank=0, world_size=1, hostname=host, store_addr=host, store_port=store.port, timeout=timeout,
-    )  # fmt: skip
+        torchft.ProcessGroupGloo(timeout),
+        learner.load_state_dict,
+        learner.state_dict,
+        min_replica_size=1,
+        replica_id=str(learner.rank),
+        use_async_quorum=run.method != "diloco",
+        init_sync=False,
+        rank=0,
+        world_size=1,
+        hostname=host,
+        store_addr=host,
+        store_port=store.port,
+        timeout=timeout,
+    )
     # The state that heals a replica, which includes DiLoCo's outer optimizers
     steps = _saving(learner, CHECKPOINT_EVERY, learner.folder / f"{learner.rank}.pt", manager._manager_state_dict)
     if run.method == "diloco":

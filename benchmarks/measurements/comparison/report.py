@@ -33,15 +33,17 @@ def report(results: Sequence[Result], figure: Path) -> str:
         return markdown([title, *columns], rows) + "\n"
 
     sources = sorted({f"{r['seconds']} s on {r['text']}, commit {r['commit']}, {r['machine']}" for r in results})
-    return "\n".join([
-        table("Final held-out loss", lambda result: result["losses"][-1], 2),
-        table("Throughput, %", share_of_batches, 0),
-        "Throughput: the batches that went into the model, in % of what the hosts could compute without any pause.",
-        f"Medians (ranges) over seeds {sorted({result['seed'] for result in results})}.",
-        f"The machine's CPU load was {median_and_range([100 * r['cpu_load'] for r in results], 0)} %, and a forward "
-        f"pass ended {median_and_range([r['late_ms'] for r in results], 1)} ms late on average.",
-        f"Measured for {'; '.join(sources)}.",
-    ])  # fmt: skip
+    return "\n".join(
+        [
+            table("Final held-out loss", lambda result: result["losses"][-1], 2),
+            table("Throughput, %", share_of_batches, 0),
+            "Throughput: the batches that went into the model, in % of what the hosts could compute without any pause.",
+            f"Medians (ranges) over seeds {sorted({result['seed'] for result in results})}.",
+            f"The machine's CPU load was {median_and_range([100 * r['cpu_load'] for r in results], 0)} %, and a "
+            f"forward pass ended {median_and_range([r['late_ms'] for r in results], 1)} ms late on average.",
+            f"Measured for {'; '.join(sources)}.",
+        ]
+    )
 
 
 def _cell(column: list[Result], method: str, measure: Callable[[Result], float], digits: int) -> str:

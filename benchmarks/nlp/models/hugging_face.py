@@ -24,9 +24,7 @@ PAPER = {"n_embd": 410, "n_inner": 2100, "n_head": 10, "n_layer": 16}  # as in `
 USUAL_LENGTH = 512  # tokens that an encoder such as BERT takes
 DROPOUTS = ("resid_pdrop", "embd_pdrop", "attn_pdrop")
 NAMED_TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
-LIBRARY_ERRORS = (
-    OSError, ValueError, TypeError, KeyError, AttributeError, ImportError, RuntimeError, ArithmeticError
-)  # fmt: skip
+LIBRARY_ERRORS = (OSError, ValueError, TypeError, KeyError, AttributeError, ImportError, RuntimeError, ArithmeticError)
 
 
 def gpt2_config(vocabulary: int, positions: int, options: dict[str, Any]) -> PretrainedConfig:

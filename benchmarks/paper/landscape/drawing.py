@@ -68,9 +68,15 @@ def line(points: Sequence[Point], labels: Sequence[str]) -> Figure:
     for place, label in enumerate(labels):
         axes.axvline(place, color="gray", linewidth=0.8, linestyle=":")
         axes.annotate(
-            plain(label), (place, 1), (3, -4), xycoords=("data", "axes fraction"), textcoords="offset points",
-            rotation=90, va="top", fontsize="x-small",
-        )  # fmt: skip
+            plain(label),
+            (place, 1),
+            (3, -4),
+            xycoords=("data", "axes fraction"),
+            textcoords="offset points",
+            rotation=90,
+            va="top",
+            fontsize="x-small",
+        )
     axes.set(xlabel="x", ylabel="loss")
     if any(p["loss"] > 0 for p in points):  # not of a run that has blown up
         axes.set_yscale("log")
@@ -143,9 +149,15 @@ def legend_below(axes: Axes) -> None:
         below = axes.transAxes + ScaledTranslation(0, -0.5, axes.figure.dpi_scale_trans)  # inches
         columns = figures.legend_columns(lines, axes.bbox.width / axes.figure.dpi)
         axes.legend(
-            lines.values(), lines.keys(), loc="upper center", bbox_to_anchor=(0.5, 0), bbox_transform=below,
-            ncols=columns, frameon=False, fontsize="small",
-        )  # fmt: skip
+            lines.values(),
+            lines.keys(),
+            loc="upper center",
+            bbox_to_anchor=(0.5, 0),
+            bbox_transform=below,
+            ncols=columns,
+            frameon=False,
+            fontsize="small",
+        )
 
 
 def surface(points: Sequence[Point], name: str) -> tuple[np.ndarray, np.ndarray, np.ndarray]:

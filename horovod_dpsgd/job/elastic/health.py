@@ -69,8 +69,10 @@ def start_survey(tensors: Iterable[Tensor]) -> Callable[[], Survey]:
             parts.append(Survey(max(filter(math.isfinite, sizes), default=0.0)))
             odd = [t for t, size in zip(group, sizes, strict=True) if not math.isfinite(size)]
             if odd:
-                rows = [torch.stack([t.nan_to_num(0, 0, 0).abs().max().double(), t.isinf().sum(), t.isnan().sum()])
-                        for t in odd]  # fmt: skip
+                rows = [
+                    torch.stack([t.nan_to_num(0, 0, 0).abs().max().double(), t.isinf().sum(), t.isnan().sum()])
+                    for t in odd
+                ]
                 parts += [Survey(size, int(inf), int(nan)) for size, inf, nan in torch.stack(rows).tolist()]
         return Survey.of_all(parts)
 
@@ -144,8 +146,10 @@ class Health:
             log.warning(
                 "learner %d, step %d: its weights %s. It is left out of averages, and takes over the state of a "
                 "healthy learner if there is one",
-                status.place, status.step, f"have jumped to {now.largest:.2g}" if is_finite else "are not finite",
-            )  # fmt: skip
+                status.place,
+                status.step,
+                f"have jumped to {now.largest:.2g}" if is_finite else "are not finite",
+            )
         self._change_to(WeightState.DIVERGED)
         return False
 

@@ -53,8 +53,10 @@ class TrainingMonitor:
             log.warning(
                 "learner %d has not averaged for %.0f s and %d batches, although other learners train. If its links "
                 'are slow, pass compression="auto". `horovod-dpsgd status` shows all learners',
-                status.place, now - since, batches - first,
-            )  # fmt: skip
+                status.place,
+                now - since,
+                batches - first,
+            )
         fields: dict[str, Any] = {"speed": None, "batch_speed": 0.0}
         if len(seen) > 1:
             speeds = ((new - old) / (now - seen[0][0]) for old, new in zip(seen[0][1:], (step, batches), strict=True))

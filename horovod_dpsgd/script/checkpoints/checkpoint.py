@@ -107,8 +107,10 @@ class Checkpoint:
                 run.on_step = None
                 self._finish_writing()
             if is_resumed and run.step == first_step and run.is_first:
-                log.warning("nothing was trained: %s holds a run that has ended. A new run needs its own folder",
-                            self._folder.path)  # fmt: skip
+                log.warning(
+                    "nothing was trained: %s holds a run that has ended. A new run needs its own folder",
+                    self._folder.path,
+                )
             self._has_stopped_early = run.step < run.progress.last_step
             self._is_temporary = False
             run.require_confirmation()
@@ -136,8 +138,12 @@ class Checkpoint:
         if state:
             self._run.load_checkpoint(state)
             if state.get("stopped_early") and run.step == state["step"] and run.is_first:
-                log.warning("the run in %s had ended early, at step %d. It now trains on, and will replace its final "
-                            "checkpoint. A new run needs its own folder", self._path, run.step)  # fmt: skip
+                log.warning(
+                    "the run in %s had ended early, at step %d. It now trains on, and will replace its final "
+                    "checkpoint. A new run needs its own folder",
+                    self._path,
+                    run.step,
+                )
         return bool(state)
 
     def _check_registered(self) -> None:

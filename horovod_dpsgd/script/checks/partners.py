@@ -74,8 +74,10 @@ class PartnerCheck(StepObserver):
         log.warning(
             "learners %d and %d have equal %s: they train on the same batches. Give each its own (DistributedSampler "
             "with rank=horovod_dpsgd.rank(), or another seed)",
-            one, other, what,
-        )  # fmt: skip
+            one,
+            other,
+            what,
+        )
 
     def rates(self, partner: int, partner_rate: float) -> None:
         """Warn if the learning rates of learner 0 and its partners keep differing.
@@ -98,8 +100,11 @@ class PartnerCheck(StepObserver):
             log.warning(
                 "the learning rate is %g on learner %d and %g on learner %d: give schedulers that follow the loss its "
                 "mean over learners (horovod_dpsgd.init().mean_of(loss))",
-                rate, rank, partner_rate, partner,
-            )  # fmt: skip
+                rate,
+                rank,
+                partner_rate,
+                partner,
+            )
 
 
 class ReportedPartnerCheck(PartnerCheck):

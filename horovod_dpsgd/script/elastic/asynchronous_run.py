@@ -189,5 +189,8 @@ class BatchShareCheck:
                     "learner %d has trained on %.0f %% of the batches instead of %.0f %%. If it has its own part of "
                     "the data, the model hardly learns that part. Let every learner draw from all data (with a "
                     "DistributedSampler, shuffle and call set_epoch), or do not pass asynchronous=True",
-                    place, 100 * batches[place] / total, 100 / len(batches), extra={"event": "few batches"},
-                )  # fmt: skip
+                    place,
+                    100 * batches[place] / total,
+                    100 / len(batches),
+                    extra={"event": "few batches"},
+                )

@@ -38,8 +38,9 @@ def own(state: dict[str, Any], ranks: Ranks) -> dict[str, Any]:
             log.warning(
                 "the %d ranks that saved this state had different optimizer states or registered objects. With %d "
                 "ranks per learner, all get those of rank 0",
-                len(of_ranks), ranks.size,
-            )  # fmt: skip
+                len(of_ranks),
+                ranks.size,
+            )
         return state
     for (*path, last), *value in of_ranks[ranks.rank]:
         container = state

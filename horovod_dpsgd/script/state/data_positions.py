@@ -64,8 +64,9 @@ class DataPositions:
                     "the position in the data is not known: the checkpoint is of %d ranks instead of %d, and one of "
                     "the two runs has no batch size. If a rank's batch size has changed, samples are now repeated or "
                     "skipped. Pass intervals(..., batch_size=N) in both runs, or give the loader that attribute",
-                    before, now,
-                )  # fmt: skip
+                    before,
+                    now,
+                )
             self.batches = [-(-max(self.batches) * before // now)] * len(self.batches)
         self.width = width
         self.ranks = ranks
@@ -80,8 +81,9 @@ class DataPositions:
             log.warning(
                 "the position in the data is not known: a step has %d batches instead of the checkpoint's %d. If their "
                 "size has changed, samples are now repeated or skipped. Pass intervals(..., batch_size=N) in both runs",
-                batches, self.per_step,
-            )  # fmt: skip
+                batches,
+                self.per_step,
+            )
         self._is_loaded = self._is_size_assumed = False
         self.per_step = batches
         self.most_per_step = max(batches, self.most_per_step)

@@ -45,8 +45,9 @@ class Progress:
             if step and self.size != self._learners:
                 log.warning(
                     "the checkpoint of %d learners does not record its epoch: assuming that an epoch had %d steps, too",
-                    self.size, epoch_steps,
-                )  # fmt: skip
+                    self.size,
+                    epoch_steps,
+                )
         elif self.size != self._learners or epoch_steps == self.epoch_steps:  # a step may have more, smaller batches
             self.offset = (step + self.offset) * epoch_steps // self.epoch_steps - step
             self.read = self.read * epoch_batches // self.epoch_batches
