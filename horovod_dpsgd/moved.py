@@ -69,7 +69,7 @@ MOVES = {
     ),
     ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",
     ("benchmarks", "benchmarks.common"): "cache early lora network_source options",
-    ("benchmarks", "benchmarks.common.loading"): "litter",
+    ("benchmarks", "benchmarks.common.loading"): "litter=ignored_files",
     ("benchmarks", "benchmarks.measurements"): (
         "comparison data_layouts data_split elastic harness headroom_check image_speed predict_speed stacked "
         "step_quality timing=harness two_hosts"
@@ -85,7 +85,8 @@ MOVES = {
         "arguments=shared_options loops measure models output steps"
     ),
     ("benchmarks.common", "benchmarks.common.loading"): (
-        "columns data_record delimited labels listing litter manifests splits strays tables unpacking"
+        "columns data_record delimited labels listing manifests splits tables unpacking "
+        "litter=ignored_files strays=side_files"
     ),
     ("benchmarks.cv", "benchmarks.cv.loading"): (
         "augment class_folders data_folder data_options datasets decoding folder_roles holding_out idx image_files "

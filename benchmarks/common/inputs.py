@@ -9,8 +9,8 @@ from typing import Any, NamedTuple, TypeVar
 
 from benchmarks.common.loading import splits, tables, unpacking
 from benchmarks.common.loading.columns import Columns
+from benchmarks.common.loading.ignored_files import is_ignored
 from benchmarks.common.loading.listing import TABLES, Entries, Listing, walk
-from benchmarks.common.loading.litter import is_litter
 from benchmarks.common.trained_model import Prediction, Request
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
@@ -57,7 +57,7 @@ def _files(request: Request, is_note: Callable[[Path], bool]) -> Iterator[Path]:
             continue
         notes = []
         found = walk(root, lambda error: request.skip(f"{error.filename} cannot be read ({error.strerror})"), _by_name)
-        for name in (folder + name for folder, name in found if not is_litter(name)):
+        for name in (folder + name for folder, name in found if not is_ignored(name)):
             path = root / name
             if not os.path.isfile(path):  # reading a pipe would never end
                 request.skip(f"{path} is not a file")

@@ -22,7 +22,7 @@ from benchmarks.asr.loading import commands
 from benchmarks.asr.loading.commands import WHOLE, Excerpt
 from benchmarks.asr.loading.kaldi_tables import normalize_name, read_table
 from benchmarks.common.loading import unpacking
-from benchmarks.common.loading.litter import is_litter
+from benchmarks.common.loading.ignored_files import is_ignored
 from benchmarks.common.loading.manifests import Rows
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -198,4 +198,4 @@ def _words(text: str) -> tuple[str, ...]:
 
 def below(folder: Path, pattern: str) -> Iterator[Path]:
     """Yield the paths that match the pattern, without files and folders that operating systems create."""
-    return (path for path in folder.glob(pattern) if not any(map(is_litter, path.relative_to(folder).parts)))
+    return (path for path in folder.glob(pattern) if not any(map(is_ignored, path.relative_to(folder).parts)))

@@ -9,8 +9,8 @@ from functools import cache, cached_property
 from pathlib import Path
 from typing import NoReturn
 
-from benchmarks.common.loading import splits, strays, tables
-from benchmarks.common.loading.litter import is_litter
+from benchmarks.common.loading import side_files, splits, tables
+from benchmarks.common.loading.ignored_files import is_ignored
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
 
@@ -39,7 +39,7 @@ class Listing:
         for folder, name in walk(root, _skip_inaccessible):
             if name.lower().endswith(suffixes):
                 self.counts[folder] += 1
-            elif name.lower().endswith(TABLES) and not is_litter(name) and not name.startswith("~$"):  # Excel's lock
+            elif name.lower().endswith(TABLES) and not is_ignored(name) and not name.startswith("~$"):  # Excel's lock
                 self.tables.append(folder + name)
             elif LIST.fullmatch(name):
                 self.lists.append(folder + name)
@@ -162,11 +162,11 @@ def subfolders(folder: Path) -> list[Path]:
 
 
 def is_left_out(folder: str) -> bool:
-    """Return whether a folder is litter, a run, or a link back to a folder that it is in.
+    """Return whether a folder has an ignored name, is a run, or is a link back to a folder that it is in.
 
     Running `ln -s DIR LINK` twice creates such a link in DIR. Its images would be found 40 times.
     """
-    if is_litter(os.path.basename(folder)) or strays.is_run(folder):
+    if is_ignored(os.path.basename(folder)) or side_files.is_run(folder):
         return True
     return os.path.islink(folder) and any(map(Path(folder).samefile, Path(folder).absolute().parents))
 

@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.common.loading import splits, strays, tables, unpacking
+from benchmarks.common.loading import side_files, splits, tables, unpacking
 from benchmarks.common.loading.columns import Columns, are_predictions
 from benchmarks.common.loading.listing import Listing, split_of
 from benchmarks.common.loading.tables import as_text
@@ -125,9 +125,11 @@ class Manifests:
         """Return the manifests. Results, and tables without a label column, only count if there is nothing better."""
         paths = sorted(self.listing.tables + ([] if self.by_header_only else self.listing.lists))
         headers = dict(self._headers(paths))
-        results = [] if self.by_header_only else [path for path in headers if strays.holds_results(path, headers[path])]
+        results = (
+            [] if self.by_header_only else [path for path in headers if side_files.holds_results(path, headers[path])]
+        )
         if self.are_optional:  # then a column of predictions outweighs a documented name
-            results = [path for path in headers if path in results or strays.has_predictions(headers[path])]
+            results = [path for path in headers if path in results or side_files.has_predictions(headers[path])]
         found = list(self._manifests({path: header for path, header in headers.items() if path not in results}))
         if not (found or self.problems or self.are_optional):
             found = list(self._manifests({path: headers[path] for path in results}))
@@ -149,7 +151,7 @@ class Manifests:
             try:
                 header = self.columns.header(path)
             except DataError as error:
-                is_needed = is_usual and not self.are_optional and not strays.holds_results(relative, [])
+                is_needed = is_usual and not self.are_optional and not side_files.holds_results(relative, [])
                 if is_needed and tables.reader_of(path) and not may_hold_anything:  # a damaged train.csv ends the run
                     raise
                 if not may_hold_anything or (is_usual and path.suffix == ".json"):

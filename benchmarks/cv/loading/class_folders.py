@@ -11,8 +11,8 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.common.loading import splits
+from benchmarks.common.loading.ignored_files import is_ignored
 from benchmarks.common.loading.listing import raise_unreadable, subfolders, walk
-from benchmarks.common.loading.litter import is_litter
 from benchmarks.cv.loading.image_files import INSPECTED, SUFFIXES, ImageFiles
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -125,7 +125,7 @@ def _check_one_class(folder: Path) -> None:
 def _names_of_images(root: Path) -> list[bytes]:
     """Return the names of the images that lie directly in `root`, in alphabetical order."""
     names = sorted(entry.name for entry in os.scandir(root) if entry.is_file())
-    return [os.fsencode(name) for name in names if name.lower().endswith(SUFFIXES) and not is_litter(name)]
+    return [os.fsencode(name) for name in names if name.lower().endswith(SUFFIXES) and not is_ignored(name)]
 
 
 def _kaggle_validation(root: Path) -> dict[str, list[bytes]]:
@@ -142,7 +142,7 @@ def _images_below(root: Path, folders: list[str]) -> tuple[list[bytes], Counter[
     others: Counter[str] = Counter()
     for folder in folders:
         for place, name in walk(root, raise_unreadable, folder=f"{folder}/"):
-            if is_litter(name):
+            if is_ignored(name):
                 continue
             if name.lower().endswith(SUFFIXES):
                 images.append(place + name)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from pydantic import Field
 
-from benchmarks.common.loading import labels, splits, strays
+from benchmarks.common.loading import labels, side_files, splits
 from benchmarks.common.loading.columns import Columns
 from benchmarks.common.loading.listing import Listing, subfolders
 from benchmarks.common.loading.manifests import Manifests, Rows, has_usual_name
@@ -80,7 +80,7 @@ class DataFolder:
         return sorted({*folder_roles.data_folders(parent, self.listing), *(parent / name for name in names)})
 
     def not_classes(self) -> list[Path]:
-        """Return the folders beside the class folders of data without splits: strays, and unlabelled test images."""
+        """Return the folders beside the class folders of data without splits: results, and unlabelled test images."""
         tests = [path for path in subfolders(self.top) if splits.of_folder(path.name) == "test"]
         others = set(subfolders(self.top)).difference(self._data_folders(self.top))
         return sorted(path for path in others.union(tests) if path.name not in self.known_classes)
@@ -126,7 +126,7 @@ class DataFolder:
         unlabelled = {split for split in with_images if not self.class_sizes(split)}
 
         def may_count(path: str) -> bool:
-            is_documented = strays.DOCUMENTED_TABLE.fullmatch(os.path.basename(path)) is not None
+            is_documented = side_files.DOCUMENTED_TABLE.fullmatch(os.path.basename(path)) is not None
             return is_documented or splits.named_in(path) in unlabelled
 
         self.unread += [path for path in self.listing.tables + self.listing.lists if not may_count(path)]

@@ -1,4 +1,4 @@
-"""Decide whether the folders of a data set are classes, mere storage such as images/, or strays such as results/."""
+"""Decide whether the folders of a data set are classes, mere storage such as images/, or no data, as results/."""
 
 import os
 import re
@@ -6,7 +6,7 @@ import unicodedata
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from benchmarks.common.loading import splits, strays
+from benchmarks.common.loading import side_files, splits
 from benchmarks.common.loading.listing import Listing, raise_unreadable, subfolders, walk
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
@@ -22,8 +22,8 @@ def data_folders(parent: Path, listing: Listing) -> list[Path]:
     """Return the folders at the top of a data set that may be splits or classes."""
     by_name = listing.sizes(parent)
     sizes = {path: by_name[path.name] for path in subfolders(parent)}
-    results = [path for path in sizes if strays.RESULT_FOLDER.fullmatch(path.name)]
-    doubtful = [path for path in sizes if path.name.lower() in strays.MAYBE_STRAY_FOLDERS]
+    results = [path for path in sizes if side_files.RESULT_FOLDER.fullmatch(path.name)]
+    doubtful = [path for path in sizes if path.name.lower() in side_files.NOTES_FOLDERS]
     others = {path: size for path, size in sizes.items() if size and path not in results + doubtful}
     if not others:
         return list(sizes)
@@ -63,7 +63,7 @@ def check_classes(parent: Path, names: Sequence[str]) -> Iterator[str]:
     advice = f"{MANIFEST}, or confirm the folders with --set 'data_options.manifests=[]'"
     if _has_masks(names):
         raise DataError(f"the folders in {parent} ({abridged(names)}) do not look like classes: {advice}")
-    kinds = IMAGES, ANNOTATIONS, NUMBERED, strays.RESULT_FOLDER
-    doubtful = [n for n in names if n.lower() in strays.MAYBE_STRAY_FOLDERS or any(k.fullmatch(n) for k in kinds)]
+    kinds = IMAGES, ANNOTATIONS, NUMBERED, side_files.RESULT_FOLDER
+    doubtful = [n for n in names if n.lower() in side_files.NOTES_FOLDERS or any(k.fullmatch(n) for k in kinds)]
     if doubtful:
         yield f"warning: {abridged(doubtful)} in {parent} are taken for classes: if they are not, {advice}"

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from benchmarks.common.loading import splits
 from benchmarks.common.loading.columns import holds_predictions
+from benchmarks.common.loading.ignored_files import is_ignored
 from benchmarks.common.loading.labels import DOCUMENTATION
-from benchmarks.common.loading.litter import is_litter
 from benchmarks.common.loading.tables import READERS, Reader, csv_rows, missing_shards
 from benchmarks.common.wording import abridged
 from benchmarks.nlp.loading.texts import Text
@@ -196,7 +196,7 @@ def named(
 
 def each_file(paths: Iterable[Path], ends: Collection[str]) -> list[Text]:
     """Return a text for each file that has one of these suffixes."""
-    groups = _by_suffix(path for path in paths if path.is_file() and not is_litter(path.name))
+    groups = _by_suffix(path for path in paths if path.is_file() and not is_ignored(path.name))
     return [Text((_resolve_link(path),), KINDS[end]) for end in ends for path in groups[end]]
 
 
@@ -308,7 +308,7 @@ def _resolve_link(path: Path) -> Path:
 
 
 def _entries(folder: Path) -> list[Path]:
-    return sorted(path for path in folder.iterdir() if not is_litter(path.name)) if folder.is_dir() else []
+    return sorted(path for path in folder.iterdir() if not is_ignored(path.name)) if folder.is_dir() else []
 
 
 def _folders(folder: Path) -> list[Path]:
@@ -326,14 +326,14 @@ def _below(folder: Path) -> Iterator[Path]:
     """Yield the files at any depth, each folder once, though links may lead to it again."""
     seen = set()
     for place, inner, names in os.walk(folder, followlinks=True):
-        inner[:] = sorted(name for name in inner if not is_litter(name))
+        inner[:] = sorted(name for name in inner if not is_ignored(name))
         real = os.path.realpath(place)
         if real in seen:
             inner.clear()
             continue
         seen.add(real)
         names = _saved(Path(place)) if "state.json" in names else names
-        yield from (Path(place, name) for name in names if not is_litter(name))
+        yield from (Path(place, name) for name in names if not is_ignored(name))
 
 
 def _saved(folder: Path) -> list[str]:

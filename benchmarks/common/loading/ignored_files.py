@@ -1,4 +1,4 @@
-"""Files that operating systems, storage devices and tools leave in data folders, and that are not data."""
+"""Recognize the files that operating systems, storage devices and tools leave in data folders."""
 
 IGNORED_NAMES = {  # in lower case
     "thumbs.db", "ehthumbs.db", "desktop.ini", "icon\r",  # views of Windows' and macOS' file managers
@@ -8,7 +8,7 @@ IGNORED_NAMES = {  # in lower case
 }  # fmt: skip
 
 
-def is_litter(name: str) -> bool:
+def is_ignored(name: str) -> bool:
     """Return whether a file or folder of this name is not part of the data.
 
     That is the case for hidden names, such as `._0.jpg` (written by macOS on other disks) and `.ipynb_checkpoints`, and
