@@ -1,4 +1,4 @@
-"""Image classification, with images in memory or on disk and the networks of `benchmarks/cv/models`."""
+"""Supply the data, model and loss for image classification, with images in memory or on disk."""
 
 from __future__ import annotations
 
@@ -45,7 +45,9 @@ log = logging.getLogger(__name__)
 
 EVALUATION_PIXELS = {"cpu": 2**19, "cuda": 2**23}  # in a held-out batch: 512 images of CIFAR, or 167 of ImageNet
 
-MAX_CHANGE = 10, 0.05  # by how many images, or by which share of them, a data set may change before a run is resumed
+# A run can be resumed if its training set has changed by at most this many images, or by at most this share of them.
+MAX_CHANGED_IMAGES = 10
+MAX_CHANGED_SHARE = 0.05
 
 TOP5_CLASSES = 100  # the top-5 error is reported from this many classes on; with fewer it is uninformative
 
@@ -53,7 +55,7 @@ SYNTHETIC_HELDOUT = 1_000  # images: few, because synthetic data serve to measur
 
 
 class ImageTask(Task):
-    """Classification of the images of `data_set_of(recipe)`.
+    """Classify the images of the data set that a recipe names.
 
     A batch holds images [B, C, H, W] and labels [B]. Images are uint8, so that few bytes are copied to the device, and
     are normalized just before the network.
@@ -63,6 +65,10 @@ class ImageTask(Task):
     augmented in the same way in every epoch.)
 
     With `TOP5_CLASSES` classes or more the top-5 error is reported too.
+
+    Args:
+        recipe: The run's recipe. Its `data_options` are described in `DataOptions`.
+        may_fetch: Whether this rank downloads missing data and logs what it has found. One rank of each host does.
     """
 
     train: Images
@@ -70,55 +76,77 @@ class ImageTask(Task):
     shorter_side: int | None = None  # these three as in `Preprocessing`
     draft_side: int | None = None
     ranges = USUAL
-    own_network: OwnNetwork | None = None
-    saved_adapter: Path | None = None
-    _class_checksums: Sequence[int | None] = ()
-    _unrecorded: DataSetFiles | None = None
+    own_network: OwnNetwork | None = None  # if the model is FILE.py:NAME
+    saved_adapter: Path | None = None  # the folder with the LoRA configuration of a resumed run
     heldout_files: ImageFiles | None = None
+    _class_checksums: Sequence[int | None] = ()
+    _unrecorded: DataSetFiles | None = None  # the files that were found, if the run has no data record yet
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
         self.options = DataOptions.of(recipe)
-        data_set = data_set_of(recipe)
-        self.reported_as = "folder" if data_set is DATA_SETS["folder"] else ""
-        self.channels, self.size = data_set.channels, self.options.image_size or data_set.size
         self.pretrained = recipe.model_options.get("pretrained", False)
-        has_known_weights = self.pretrained and not recipe.has_model_file
-        if self.options.pretrained_size and not self.options.image_size and has_known_weights:
-            self.size = models.pretrained_size(recipe.model)
+        data_set = data_set_of(recipe)
+        if data_set is DATA_SETS["folder"]:
+            self.reported_as = "folder"
+
+        self.channels = data_set.channels
+        self.size = self._input_size(data_set)
         self.stored_size = self.size if data_set.any_size else data_set.size
         if recipe.synthetic:
-            self._use_synthetic(data_set)
+            self._load_synthetic(data_set)
         else:
-            record = DataRecord.load(recipe.stored_run)
-            files = data_set.find(recipe.data_dir, may_fetch, recorded.Search(self.options, recipe.legacy, record))
-            self._unrecorded = None if record else files
-            remarks = self._use_files(files, data_set)
-            if may_fetch:  # only one learner of each node logs
-                self._log_what_was_found(files, remarks)
-        self.other_errors = ("top5",) if self.classes >= TOP5_CLASSES else ()
-        frozen = self._choose_model()
+            self._load_files(data_set, may_fetch)
+        if self.classes >= TOP5_CLASSES:
+            self.other_errors = ("top5",)
+
+        frozen_layers = self._choose_model()
         if may_fetch:
-            self._log_what_is_trained(frozen)
-        mean = data_set.mean
-        std = data_set.std
-        if has_known_weights:
-            mean, std = models.statistics(recipe.model, self.channels)
-        decoding = self.shorter_side, self.ranges, self.draft_side
-        preprocessing = Preprocessing(self.size, self.stored_size, mean, std, *decoding)
-        self.export = ImageExport(self.own_network or self.model_arguments, preprocessing, self.class_names)
+            self._log_what_is_trained(frozen_layers)
+        network = self.own_network or self.model_arguments
+        self.export = ImageExport(network, self._preprocessing(data_set), self.class_names)
+
+        self._choose_subsets(may_fetch)
+        if self.size != self.stored_size:
+            change = "shrunk" if self.size < self.stored_size else "enlarged"
+            self.data += f", {change} to {self.size} x {self.size}"
+
+    @property
+    def _has_published_weights(self) -> bool:
+        """Whether the weights are timm's or torchvision's, which name the image size and statistics that they need."""
+        return self.pretrained and not self.recipe.has_model_file
+
+    def _input_size(self, data_set: DataSet) -> int:
+        """Return the pixels per side of the network's input."""
+        if self.options.image_size:
+            return self.options.image_size
+        if self.options.pretrained_size and self._has_published_weights:
+            return models.pretrained_size(self.recipe.model)
+        return data_set.size
+
+    def _preprocessing(self, data_set: DataSet) -> Preprocessing:
+        if self._has_published_weights:
+            mean, std = models.statistics(self.recipe.model, self.channels)
+        else:
+            mean = data_set.mean
+            std = data_set.std
+        return Preprocessing(self.size, self.stored_size, mean, std, self.shorter_side, self.ranges, self.draft_side)
+
+    def _choose_subsets(self, may_fetch: bool) -> None:
+        """Choose the images to train and evaluate on: all, unless the `data_options` limit them."""
         self.chosen = _subset(self.train, self.options.subset)
-        self.evaluated = _subset(self.heldout, self.options.heldout_subset)
         self.samples = len(self.chosen)
         if self.samples < len(self.train):
             self.data += f", {self.samples:,} of {len(self.train):,} training images"
+
+        self.evaluated = _subset(self.heldout, self.options.heldout_subset)
         self.heldout_samples = len(self.evaluated)
         if self.heldout_samples < len(self.heldout):
             self.data += f", {self.heldout_samples:,} of {len(self.heldout):,} held-out images"
+
         say = log.info if may_fetch else log.debug
-        self.interim_samples = interim.size(recipe, self.options.interim_samples, self.heldout_samples, "images", say)
-        if self.size != self.stored_size:
-            self.data += f", {'shrunk' if self.size < self.stored_size else 'enlarged'} to {self.size} x {self.size}"
+        limit = self.options.interim_samples
+        self.interim_samples = interim.size(self.recipe, limit, self.heldout_samples, "images", say)
 
     def _log_what_was_found(self, files: DataSetFiles, remarks: list[str]) -> None:
         for name, images, part in (("train", self.train, files.train), ("held out", self.heldout, files.heldout)):
@@ -130,88 +158,112 @@ class ImageTask(Task):
         for line in remarks:
             log.warning(line)
 
-    def _log_what_is_trained(self, frozen: list[str]) -> None:
+    def _log_what_is_trained(self, frozen_layers: list[str]) -> None:
         if self.options.augment:
             log.info("augmentation: %s (--set data_options.augment=false turns it off)", self.train.augmentation)
-        if frozen:
+        if frozen_layers:
             reason = "the model uses their weights directly, so adapters would have no effect"
-            log.warning("LoRA leaves %d layers frozen, such as %s: %s", len(frozen), frozen[0], reason)
+            log.warning("LoRA leaves %d layers frozen, such as %s: %s", len(frozen_layers), frozen_layers[0], reason)
 
-    def _use_synthetic(self, data_set: DataSet) -> None:
+    # ---- loading ----
+
+    def _load_synthetic(self, data_set: DataSet) -> None:
         self.classes = data_set.classes
         self.data = f"synthetic {data_set.title}"
-        shape = self.channels, self.stored_size, self.stored_size
-        self.train, self.heldout = (
-            RandomImages(samples, self.classes, shape, self._augmentation(data_set), self.recipe.device)
-            for samples in (data_set.samples, SYNTHETIC_HELDOUT)
-        )
+        shape = (self.channels, self.stored_size, self.stored_size)
+        augmentation = self._augmentation(data_set)
+        self.train = RandomImages(data_set.samples, self.classes, shape, augmentation, self.recipe.device)
+        self.heldout = RandomImages(SYNTHETIC_HELDOUT, self.classes, shape, augmentation, self.recipe.device)
 
-    def _use_files(self, parts: DataSetFiles, data_set: DataSet) -> list[str]:
-        """Open both parts. Return lines for the user about files that are left out and about assumed pixel ranges."""
-        self.data = parts.title
-        self.class_names = parts.train.classes if isinstance(parts.train, ImageFiles) else parts.classes
-        self._class_checksums = parts.train.checksums() if isinstance(parts.train, ImageFiles) else []
+    def _load_files(self, data_set: DataSet, may_fetch: bool) -> None:
+        """Find the data set and open it. A resumed run gets the images of its data record."""
+        record = DataRecord.load(self.recipe.stored_run)
+        search = recorded.Search(self.options, self.recipe.legacy, record)
+        files = data_set.find(self.recipe.data_dir, may_fetch, search)
+        if not record:
+            self._unrecorded = files
+        remarks = self._open_splits(files, data_set)
+        if may_fetch:
+            self._log_what_was_found(files, remarks)
+
+    def _open_splits(self, files: DataSetFiles, data_set: DataSet) -> list[str]:
+        """Open the training and held-out images. Return remarks for the user, such as which files are left out."""
+        self.data = files.title
+        if isinstance(files.train, ImageFiles):
+            self.class_names = files.train.classes
+            self._class_checksums = files.train.checksums()
+        else:
+            self.class_names = files.classes
         self.classes = len(self.class_names) or data_set.classes
-        remarks = [*parts.remarks]
-        if isinstance(parts.train, ImageFiles) and isinstance(parts.heldout, ImageFiles):
-            self.heldout_files = parts.heldout
-            if copies := count_among(parts.heldout.digests, parts.train.digests):
+
+        remarks = list(files.remarks)
+        if isinstance(files.train, ImageFiles) and isinstance(files.heldout, ImageFiles):
+            self.heldout_files = files.heldout
+            copies = count_among(files.heldout.digests, files.train.digests)
+            if copies:
                 remarks.append(f"warning: {copies:,} held-out images are copies of training images")
-        self.train, self.heldout = (
-            self._images(part, name, data_set, remarks)
-            for part, name in ((parts.train, "train"), (parts.heldout, "heldout"))
-        )
+
+        self.train = self._open_split(files.train, "train", data_set, remarks)
+        self.heldout = self._open_split(files.heldout, "heldout", data_set, remarks)
         for images in (self.train, self.heldout):
             if not len(images) or images.labels.max() >= self.classes:
-                raise DataError(f"{parts.title} needs images with labels from 0 to {self.classes - 1}")
-        return list(dict.fromkeys(remarks))
+                raise DataError(f"{files.title} needs images with labels from 0 to {self.classes - 1}")
+        return list(dict.fromkeys(remarks))  # both splits may give the same remark
 
-    def _images(self, part: Source | ImageFiles, name: str, data_set: DataSet, remarks: list[str]) -> Images:
-        if isinstance(part, ImageFiles):
+    def _open_split(self, source: Source | ImageFiles, name: str, data_set: DataSet, remarks: list[str]) -> Images:
+        """Return the images of one split, in memory or on disk, and append to `remarks` what the user should know."""
+        if isinstance(source, ImageFiles):
             if self.options.pixel_range:
-                both = Range(*self.options.pixel_range)
-                part = replace(part, ranges=Ranges(both, both))
-            elif part.ranges != USUAL:
-                remarks.append(f"{part.ranges}; data_options.pixel_range: [BLACK, WHITE] sets others")
-            self.ranges = part.ranges
+                pixel_range = Range(*self.options.pixel_range)
+                source = replace(source, ranges=Ranges(pixel_range, pixel_range))
+            elif source.ranges != USUAL:
+                remarks.append(f"{source.ranges}; data_options.pixel_range: [BLACK, WHITE] sets others")
+            self.ranges = source.ranges
             self.shorter_side = self.size if self.options.in_memory else shorter_side(self.size)
-            self.draft_side = None if "full_decoding" in self.recipe.legacy else draft_side(self.shorter_side)
+            if "full_decoding" not in self.recipe.legacy:
+                self.draft_side = draft_side(self.shorter_side)
             if not self.options.in_memory:
                 center = CenterCrop(self.size, self.shorter_side, self.ranges, self.draft_side)
-                return self._on_disk(part, name, center, self._augmentation(data_set).flips)
-            part = to_decode(part, self.size, cut=True, draft_side=self.draft_side)
-        decoded = in_memory.load(part, f"{self.recipe.task}-{name}")
-        remarks += (f"{line}: it is left out" for line in decoded.left_out)
+                return self._on_disk(source, name, center, self._augmentation(data_set).flips)
+            source = to_decode(source, self.size, cut=True, draft_side=self.draft_side)
+
+        decoded = in_memory.load(source, f"{self.recipe.task}-{name}")
+        remarks.extend(f"{line}: it is left out" for line in decoded.left_out)
         return InMemoryImages(decoded, self._augmentation(data_set))
 
     def _on_disk(self, files: ImageFiles, part: str, center: CenterCrop, flips: bool) -> Images:
+        """Return images that worker processes decode whenever a batch needs them."""
         from benchmarks.cv.loading.on_disk import OnDiskImages  # these import torchvision: two seconds
         from benchmarks.cv.loading.views import ReducedViews, Views
 
         recipe = self.recipe
+        views_class = Views if "full_decoding" in recipe.legacy else ReducedViews
+        views = views_class(center, self.options.min_crop, flips)
+        # Asynchronous learners share a batch counter, so a slow one holds back the batches that it prefetches.
+        prefetch = 1 if ALGORITHMS[recipe.algo].asynchronous else 2
         workers = self.options.workers
-        views = (Views if "full_decoding" in recipe.legacy else ReducedViews)(center, self.options.min_crop, flips)
-        # Asynchronous learners share a batch counter, so a slow one holds back the batches it prefetches
-        ahead = 1 if ALGORITHMS[recipe.algo].asynchronous else 2
         if workers is None:
             ranks = environment_size()
-            batch = math.ceil(recipe.batch_size / ranks) if part == "train" else self._evaluation_batch
-            batches = math.ceil(len(files.labels) / ranks / batch)
-            workers = min(default_workers(recipe.device, batch * self.channels * self.size**2, ahead), batches)
-        return OnDiskImages(files, views, workers, ahead, pin=recipe.device == "cuda")
+            batch_size = math.ceil(recipe.batch_size / ranks) if part == "train" else self._evaluation_batch
+            batch_bytes = batch_size * self.channels * self.size**2
+            batches = math.ceil(len(files.labels) / ranks / batch_size)
+            workers = min(default_workers(recipe.device, batch_bytes, prefetch), batches)
+        return OnDiskImages(files, views, workers, prefetch, pin=recipe.device == "cuda")
 
     def _augmentation(self, data_set: DataSet) -> CropAndFlip:
-        flips = self.options.flips
-        return data_set.augmentation if flips is None else replace(data_set.augmentation, flips=flips)
+        if self.options.flips is None:
+            return data_set.augmentation
+        return replace(data_set.augmentation, flips=self.options.flips)
 
     def save_data_record(self, folder: Path) -> None:
-        if (found := self._unrecorded) and isinstance(found.train, ImageFiles) and self.heldout_files:
+        found = self._unrecorded
+        if found and isinstance(found.train, ImageFiles) and self.heldout_files:
             recorded.make_record(found.root, found.train, self.heldout_files).save(folder)
 
     def continues(self, data: dict[str, float]) -> bool:
         """Return whether a run on `data` may be resumed. A few images may have been added, or removed as damaged."""
         changed = abs(data["samples"] - self.samples)
-        allowed = max(MAX_CHANGE[0], MAX_CHANGE[1] * data["samples"])
+        allowed = max(MAX_CHANGED_IMAGES, MAX_CHANGED_SHARE * data["samples"])
         return super().continues(data | {"samples": self.samples}) and changed <= allowed
 
     # ---- model ----
@@ -223,7 +275,8 @@ class ImageTask(Task):
             self.own_network = models.of_user(recipe, self.classes, self.size, self.channels)
             return []
         fixed = {"name": recipe.model, "classes": self.classes, "image_size": self.size, "channels": self.channels}
-        if clashing := fixed.keys() & recipe.model_options.keys():
+        clashing = fixed.keys() & recipe.model_options.keys()
+        if clashing:
             raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
         self.model_arguments: dict[str, Any] = {**fixed, **recipe.model_options}
         self.network = models.called(recipe.model, self.size, self.pretrained)
@@ -268,19 +321,26 @@ class ImageTask(Task):
         if not self.options.augment:
             return BatchRequest(samples, None)
         digest = hashlib.blake2b(samples.tobytes(), digest_size=8).digest()
-        return BatchRequest(samples, seed_for("augmentation", self.recipe.seed, int.from_bytes(digest, "little")))
+        seed = seed_for("augmentation", self.recipe.seed, int.from_bytes(digest, "little"))
+        return BatchRequest(samples, seed)
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        images, samples = (self.train, self.chosen) if part == "train" else (self.heldout, self.evaluated)
+        batch_size = self._evaluation_batch
+        if part == "train":
+            images = self.train
+            samples = self.chosen
+            batch_size = min(batch_size, self.recipe.samples_at_once(shards))  # gradients need more memory
+        else:
+            images = self.heldout
+            samples = self.evaluated
         if part == "interim":
             by_class = samples[np.argsort(images.labels[samples], kind="stable")]  # so that each keeps its share
             samples = by_class[interim.evenly_spread(self.interim_samples, len(samples))]
-        batch = self._evaluation_batch
-        if part == "train":  # these batches are for gradients, which need more memory
-            batch = min(batch, self.recipe.samples_at_once(shards))
+
         local = samples[shard::shards]
-        requests = (BatchRequest(local[at : at + batch], None, full=False) for at in range(0, len(local), batch))
-        return (batch for batch in images.batches(requests) if len(batch[1]))
+        starts = range(0, len(local), batch_size)
+        requests = (BatchRequest(local[start : start + batch_size], None, full=False) for start in starts)
+        return (batch for batch in images.batches(requests) if len(batch[1]))  # damaged images can leave one empty
 
     @property
     def _evaluation_batch(self) -> int:
@@ -311,8 +371,14 @@ class ImageTask(Task):
 
 def saved_checksums(folder: Path) -> list[int | None]:
     """Return the `ImageFiles.checksums` that `save_config` has written, if any."""
-    return json.loads(path.read_text()) if (path := folder / CLASS_CHECKSUMS).exists() else []
+    path = folder / CLASS_CHECKSUMS
+    if not path.exists():
+        return []
+    return json.loads(path.read_text())
 
 
 def _subset(images: Images, samples: int | None) -> np.ndarray:
-    return np.arange(len(images)) if samples is None else first_of_each_class(images.labels, samples)
+    """Return the indices of this many images, taken from the start of each class. None means all."""
+    if samples is None:
+        return np.arange(len(images))
+    return first_of_each_class(images.labels, samples)

@@ -1,4 +1,4 @@
-"""MNIST with a small fully connected network: the task of the paper's Section 2.2."""
+"""Supply the data, model and loss of the paper's Section 2.2: MNIST with a small fully connected network."""
 
 import functools
 from collections.abc import Iterable, Iterator
@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common.options import of_function, parse
+from benchmarks.common.own_network import OwnNetwork
 from benchmarks.cv import mnist, models
 from benchmarks.cv.exporting import ImageExport
 from benchmarks.cv.loading.preprocessing import Preprocessing
@@ -16,7 +17,7 @@ from benchmarks.cv.models import mlp
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
-# of the pixels, for `standardize`
+# The statistics of MNIST's pixels, for `standardize`
 MEAN = 0.1307
 STD = 0.3081
 EVALUATION_BATCH = 10_000
@@ -27,36 +28,57 @@ class ModelOptions(of_function(mlp.mlp)):  # type: ignore[misc]
 
 
 class MnistTask(Task):
-    """Classification of digits, kept in memory. "mlp" gets vectors of 784 pixels in [0, 1], an own network images."""
+    """Classify MNIST's digits, which are kept in memory.
+
+    Pixels are in [0, 1]. The model "mlp" gets them as vectors [B, 784], and a user's network as images [B, 1, 28, 28].
+
+    Args:
+        recipe: The run's recipe.
+        may_fetch: Whether this rank downloads missing data. One rank of each host does.
+    """
 
     classes = 10
+    own_network: OwnNetwork | None = None  # if the model is FILE.py:NAME
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         if recipe.model != "mlp" and not recipe.has_model_file:
             raise RecipeError("task mnist supports only the model mlp, or your own as FILE.py:NAME")
         if recipe.data_options:
             raise RecipeError(f"task mnist has no data_options: remove {', '.join(recipe.data_options)}")
-        self.own_network = models.of_user(recipe, self.classes, 28, 1) if recipe.has_model_file else None
+        self._choose_model(recipe)
+        self._load_digits(recipe, may_fetch)
+
+    def _choose_model(self, recipe: Recipe) -> None:
         options = recipe.model_options
-        if self.own_network:
-            options = {"standardize": options.get("standardize", False)}
+        if recipe.has_model_file:
+            self.own_network = models.of_user(recipe, self.classes, 28, 1)
+            options = {"standardize": options.get("standardize", False)}  # the others are that network's arguments
         self.options = dict(parse(ModelOptions, "model_options", options))
         self.standardize = self.options.pop("standardize")
         self.model_arguments = {"name": "mlp", "classes": self.classes, "image_size": 28, "channels": 1, **self.options}
-        mean, std = (MEAN, STD) if self.standardize else (0.0, 1.0)
-        self.export = ImageExport(self.own_network or self.model_arguments, Preprocessing(28, 28, (mean,), (std,)))
+
+        if self.standardize:
+            preprocessing = Preprocessing(28, 28, mean=(MEAN,), std=(STD,))
+        else:
+            preprocessing = Preprocessing(28, 28, mean=(0.0,), std=(1.0,))
+        self.export = ImageExport(self.own_network or self.model_arguments, preprocessing)
+
+    def _load_digits(self, recipe: Recipe, may_fetch: bool) -> None:
         if recipe.synthetic:
             self.data = "synthetic digits"
             self.train = _random_digits(60_000)
             self.heldout = _random_digits(10_000)
         else:
             source = mnist.find_mnist(recipe.data_dir, allow_download=may_fetch)
-            self.data = "MNIST" if not source.reduced else "5,000 digits of MNIST"
+            self.data = "5,000 digits of MNIST" if source.reduced else "MNIST"
             self.train, self.heldout = mnist.load_mnist(source)
-        self.samples, self.heldout_samples = len(self.train.labels), len(self.heldout.labels)
+        self.samples = len(self.train.labels)
+        self.heldout_samples = len(self.heldout.labels)
 
     def make_model(self) -> nn.Module:
-        return self.own_network.make() if self.own_network else models.make(**self.model_arguments)
+        if self.own_network:
+            return self.own_network.make()
+        return models.make(**self.model_arguments)
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         return self.export.save_config(model, folder)
@@ -70,10 +92,10 @@ class MnistTask(Task):
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         split = self.train if part == "train" else self.heldout
-        images = split.images[shard::shards]
-        labels = split.labels[shard::shards]
-        for some, of_them in zip(images.split(EVALUATION_BATCH), labels.split(EVALUATION_BATCH), strict=True):
-            yield self._pixels(some), of_them
+        image_batches = split.images[shard::shards].split(EVALUATION_BATCH)
+        label_batches = split.labels[shard::shards].split(EVALUATION_BATCH)
+        for images, labels in zip(image_batches, label_batches, strict=True):
+            yield self._pixels(images), labels
 
     def logits(self, model: nn.Module, images: Tensor) -> Tensor:
         return model(images)
@@ -87,8 +109,12 @@ class MnistTask(Task):
         return Score.of(model(images), labels)
 
     def _pixels(self, images: Tensor) -> Tensor:
-        pixels = (images[:, None] if self.own_network else images.flatten(1)).float().div_(255)
-        return pixels.sub_(MEAN).div_(STD) if self.standardize else pixels
+        """Convert uint8 images [B, 28, 28] to the network's input."""
+        images = images.unsqueeze(1) if self.own_network else images.flatten(1)
+        pixels = images.float().div_(255)
+        if self.standardize:
+            pixels.sub_(MEAN).div_(STD)
+        return pixels
 
 
 @functools.cache  # the same in every run, and one process may have several
@@ -98,5 +124,6 @@ def _random_digits(samples: int) -> mnist.Split:
     eight_pixels = torch.randint(-(2**63), 2**63 - 1, (samples, 28 * 28 // 8), generator=generator)  # in each int64
     labels = torch.randint(10, (samples,), generator=generator)
     strokes = torch.rand(10, 28 * 28, generator=torch.Generator().manual_seed(0)) < 0.1
-    images = eight_pixels.view(torch.uint8) & torch.where(strokes, 255, 127).byte()[labels]
+    masks = torch.where(strokes, 255, 127).byte()  # away from the strokes, a pixel loses its highest bit
+    images = eight_pixels.view(torch.uint8) & masks[labels]
     return mnist.Split(images.view(samples, 28, 28), labels)

@@ -1,4 +1,4 @@
-"""The computer vision tasks, by their names in recipes."""
+"""Map the `task` of a recipe to the class that supplies its images, model and loss."""
 
 from benchmarks.cv.mnist_task import MnistTask
 from horovod_dpsgd.training import Recipe, Task

@@ -1,4 +1,4 @@
-"""Computer vision: train one model with one algorithm.
+"""Train an image classifier with one of the distributed algorithms.
 
     mpirun -np 5 --oversubscribe python benchmarks/cv/train.py --algo dpsgd
     horovodrun -np 16 -H host1:8,host2:8 python benchmarks/cv/train.py --algo dpsgd
@@ -24,11 +24,12 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parents[1]))
+sys.path.insert(0, str(HERE.parents[1]))  # so that the script runs from a clone, without an installation
 
 from benchmarks.common import early  # noqa: E402
 
 if __name__ == "__main__":
+    # PyTorch takes seconds to import, so --help and mistyped options are answered before the imports below.
     early.check_arguments(__doc__, "mnist-default", "train", images=True, recipes=HERE / "recipes")
 
     from benchmarks.cv.tasks import TASKS

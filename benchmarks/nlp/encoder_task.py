@@ -1,4 +1,4 @@
-"""Classification by a pretrained encoder such as BERT: the model, the loss and the options, for any kind of sample."""
+"""Supply the model, loss and options for text classification by a pretrained encoder such as BERT."""
 
 from abc import abstractmethod
 from collections.abc import Iterable, Iterator
@@ -25,10 +25,11 @@ EVALUATION_BATCH = 64
 
 
 class DataOptions(Options):
-    """A recipe's data_options.
+    """The `data_options` of a recipe that classifies text.
 
-    class_files: how train/CLASS.txt is read: as running text that is cut into "passages", or as "lines" with one sample
-        each. "auto" means passages in a folder of that name, and lines elsewhere.
+    Attributes:
+        class_files: How train/CLASS.txt is read: as running text that is cut into "passages", or as "lines" with one
+            sample each. "auto" means passages in a folder of that name, and lines elsewhere.
     """
 
     class_files: Literal["passages", "lines", "auto"] = "passages"
@@ -50,7 +51,14 @@ class ModelOptions(lora.Tuning):
 
 
 class EncoderTask(Task):
-    """A batch holds tokens [B, T], labels [B], and an attention mask [B, T] if the samples are padded."""
+    """Fine-tune a pretrained encoder as a classifier. Subclasses supply the samples, by `read` and `batch`.
+
+    A batch holds tokens [B, T], labels [B], and an attention mask [B, T] if the samples are padded.
+
+    Args:
+        recipe: The run's recipe. Its model is hf:NAME_OR_FOLDER.
+        may_fetch: Whether this rank downloads the model and prints remarks. One rank of each host does.
+    """
 
     pretrained = True
     heldout_samples: int
@@ -58,15 +66,16 @@ class EncoderTask(Task):
     heldout_has_changed = False  # whether a new run would hold out other samples
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
+        self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
         self.lora_rank = parse(ModelOptions, "model_options", recipe.model_options).lora_rank
         if recipe.synthetic or recipe.data_dir is None or not recipe.model.startswith(hugging_face.PREFIX):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
         self.by_lines = recipe.data_version == 1  # whether running text is tokenized line by line
-        self.recipe = recipe
         self.data_record = DataRecord.load(recipe.stored_run)
         self.say = say if may_fetch else lambda _line: None
+
         self.read(recipe.data_dir, may_fetch)
         self.classes = len(self.class_names)
         if may_fetch:
@@ -93,7 +102,9 @@ class EncoderTask(Task):
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
         code = exporting.loading_code(model, self.tokenizer, single_file, self.class_names)
-        return code and f"{code}# model(**tokenizer(text.strip(), truncation=True, return_tensors='pt')).logits\n"
+        if not code:
+            return ""
+        return f"{code}# model(**tokenizer(text.strip(), truncation=True, return_tensors='pt')).logits\n"
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         return (self.batch("train", chosen) for chosen in indices)
@@ -104,20 +115,26 @@ class EncoderTask(Task):
         return (self.batch(part, chosen) for chosen in indices.split(EVALUATION_BATCH) if len(chosen))
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return F.cross_entropy(logits_of(model, batch).float(), batch[1])
+        labels = batch[1]
+        return F.cross_entropy(logits_of(model, batch).float(), labels)
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
         logits = logits_of(model, batch)
         labels = batch[1]
-        by_class = (Score.of(logits[labels == k], labels[labels == k]) for k in range(len(self.groups)))
+        by_class = []
+        for label in range(len(self.groups)):
+            in_class = labels == label
+            by_class.append(Score.of(logits[in_class], labels[in_class]))
         return Score.of(logits, labels)._replace(groups=tuple(by_class))
 
 
 def make_classifier(encoder: str, classes: int, lora_rank: int, may_fetch: bool) -> nn.Module:
+    """Return the encoder with a classification head. With LoRA, the head is trained in full."""
     model = hugging_face.classifier(encoder, classes, may_fetch)
     head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
     return lora.adapted(model, lora_rank, head)
 
 
 def logits_of(model: nn.Module, batch: Batch) -> Tensor:
-    return model(input_ids=batch[0], attention_mask=batch[2] if len(batch) > 2 else None).logits
+    attention_mask = batch[2] if len(batch) > 2 else None
+    return model(input_ids=batch[0], attention_mask=attention_mask).logits

@@ -37,6 +37,22 @@ def test_a_renamed_class_must_keep_its_output(loaded_python, tmp_path):
     assert model_folder.saved_classes(tmp_path / "run") == ["egret", "mink", "wren"]
 
 
+def test_swapped_classes_are_refused_without_a_data_record(tmp_path):
+    data = write_images(tmp_path)
+    keys = {"model": "vgg11-plain", "data_options": {"image_size": 8}, "lr": 1, "max_steps": 1, "batch_size": 4}
+    recipe = Recipe(task="folder", data_dir=data, **keys)
+    export = tmp_path / "run" / "export"
+    export.mkdir(parents=True)
+    task = ImageTask(recipe)
+    task.save_config(task.make_model(), export)
+    ImageTask(recipe).load_config(export)
+
+    for part, (old, new) in product(data.iterdir(), [("heron", "spare"), ("otter", "heron"), ("spare", "otter")]):
+        (part / old).rename(part / new)
+    refusal = error_line(DataError, ImageTask(recipe).load_config, export)
+    assert "the images of 'heron' were trained as output 1, and would now be output 0" in refusal
+
+
 def test_batch_norm_refuses_one_sample_only_where_it_is_one_value():
     recipe = Recipe(task="cifar10", synthetic=True, model="torchvision/resnet18", lr=1, max_steps=1, batch_size=2)
     task = ImageTask(recipe)
