@@ -1,4 +1,4 @@
-"""Names that a package offers, imported when they are first used: `--help` and launchers need no PyTorch."""
+"""Import a package's names when they are first used, so that `--help` and launchers need no PyTorch."""
 
 from collections.abc import Callable, Mapping
 

@@ -1,4 +1,4 @@
-"""The names that released versions had here. Their code is in `horovod_dpsgd.job`."""
+"""Re-export the names that released versions had in this module. Their code is in `horovod_dpsgd.job`."""
 
 from horovod_dpsgd.job.connecting import connect as start
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, CallError, Learners, describe

@@ -1,4 +1,4 @@
-"""Baselines for the held-out loss: guessing tied states by their frequencies in training."""
+"""Compute baselines for the held-out loss, by guessing tied states by their frequencies in training."""
 
 import numpy as np
 

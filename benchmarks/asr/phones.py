@@ -1,4 +1,4 @@
-"""The phones behind the aligner's senones.
+"""Map the aligner's senones (tied states) to their phones.
 
 A phone is a left-to-right HMM of three states, and each senone models one of these in some contexts. Without the
 context it is a *phone state*, whose number is 3 * phone + position.

@@ -1,4 +1,4 @@
-"""What the outputs of an acoustic model stand for, and how the states of prepared speech map to them."""
+"""Define what the outputs of an acoustic model stand for, and map the states of prepared speech to them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Start-up of a training script, before it imports PyTorch: import this module first, then call `check_arguments`.
+"""Start a training script before it imports PyTorch: import this module first, then call `check_arguments`.
 
 The signals that request a checkpoint (SIGUSR1) or a stop (SIGUSR2) can arrive at any time. Until the training loop
 installs its handlers there is nothing to save, so the first is ignored, and the second exits as after a checkpoint.

@@ -1,4 +1,7 @@
-"""What `evaluate` and `predict` need of a run. Each program has a subclass of `TrainedModel` in its `inference.py`."""
+"""The base class through which `evaluate` and `predict` use a run.
+
+Each program has a subclass of `TrainedModel` in its `inference.py`.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress

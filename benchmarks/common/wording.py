@@ -1,4 +1,4 @@
-"""Parts of messages about data."""
+"""Helpers that word messages about data."""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,4 @@
-"""The number and the start method of the worker processes that decode images and recordings."""
+"""Choose the number and the start method of the worker processes that decode images and recordings."""
 
 import multiprocessing
 import os

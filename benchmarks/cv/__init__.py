@@ -1,0 +1,1 @@
+"""Train image classifiers, and use them. Begin with `train.py`."""

@@ -1,4 +1,4 @@
-"""What an exported image classifier needs besides its weights: its files, and the code that loads it."""
+"""Add to an exported image classifier what it needs besides weights: its files, and the code that loads it."""
 
 from dataclasses import dataclass
 from pathlib import Path

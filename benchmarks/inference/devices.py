@@ -1,4 +1,4 @@
-"""The device on which `evaluate` and `predict` use a run. They choose it as training does, by a trial."""
+"""Choose the device on which `evaluate` and `predict` use a run. They choose it as training does, by a trial."""
 
 from functools import partial
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""The loss of guessing tokens by their frequencies alone: the plateau at which diverged language models end.
+"""Compute the loss of guessing tokens by their frequencies alone: the plateau at which diverged language models end.
 
 (In the paper's Table 5 it is 7.26, far below ln 28996 = 10.27.) All losses are in nats per token.
 """

@@ -1,4 +1,4 @@
-"""Dead ReLU units: no held-out image activates them, so that no gradient reaches them."""
+"""Count dead ReLU units, which no held-out image activates and no gradient reaches."""
 
 import functools
 import math

@@ -1,4 +1,4 @@
-"""An experiment is a row of a table: the cells that are trained at each scale, and the kind of its report."""
+"""Define an experiment: the cells that are trained at each scale, and the kind of its report."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Starting an experiment's training runs and measurements one after the other. Those that have a result are skipped."""
+"""Start an experiment's training runs and measurements one after the other. Those that have a result are skipped."""
 
 from __future__ import annotations
 

@@ -9,7 +9,9 @@ from horovod_dpsgd.report import archive
 
 
 class Measurement(Job):
-    """`learners` x `python script FOLDER_OF_RUN... arguments --output folder`, which writes points there.
+    """A job that measures finished runs, and writes the measured points to its folder.
+
+    Each of its `learners` runs `python script FOLDER_OF_RUN... arguments --output folder`.
 
     Its only file that reports need is that of the points. Its `inputs` are the runs to measure.
     """

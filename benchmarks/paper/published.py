@@ -1,4 +1,4 @@
-"""What the paper found, from published.yaml."""
+"""Read the paper's own results from published.yaml."""
 
 from pathlib import Path
 from typing import Any

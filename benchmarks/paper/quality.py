@@ -1,4 +1,7 @@
-"""Does DPSGD reach DDP's loss in the same steps, with and without compression? Runs of a seed see the same samples."""
+"""Experiments on whether DPSGD reaches DDP's loss in the same steps, with and without compression.
+
+Runs of a seed see the same samples.
+"""
 
 import statistics
 from collections.abc import Iterator, Sequence

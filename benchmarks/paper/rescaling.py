@@ -1,4 +1,4 @@
-"""Does `rescale_updates` give SSGD's model at SSGD's learning rate, in fine-tuning?
+"""Experiments on whether `rescale_updates` gives SSGD's model at SSGD's learning rate, in fine-tuning.
 
 None of these tasks was used to choose the rule. results/quality/README.md has the commands.
 """

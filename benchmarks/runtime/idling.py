@@ -1,4 +1,4 @@
-"""How long learners wait for each other when their steps take random times.
+"""Model how long learners wait for each other when their steps take random times.
 
 A step computes for C (1 + sigma E), with E exponential of mean 1: `--jitter sigma` of the training loop.
 

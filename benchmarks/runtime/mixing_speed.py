@@ -1,4 +1,4 @@
-"""How fast mixing brings learners together, for each topology and any number of learners.
+"""Compute how fast mixing brings learners together, for each topology and any number of learners.
 
 Three numbers for mixing matrices T_t of n learners:
 

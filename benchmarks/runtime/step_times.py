@@ -1,4 +1,4 @@
-"""Seconds per training step of each algorithm, on a cluster that is described by a few numbers.
+"""Predict the seconds per training step of each algorithm, on a cluster that is described by a few numbers.
 
     DPSGD      max(C + d, T) + mix       the transfer T overlaps with forward and backward, mixing with nothing
     AD-PSGD    C + d + mix               a learner that would wait for the network skips the average, and its d

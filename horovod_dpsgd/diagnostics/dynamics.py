@@ -1,4 +1,4 @@
-"""The quantities of Section 2.2 of the paper: effective learning rate, noise strength, weight variance.
+"""Measure the effective learning rate, noise strength and weight variance of the paper's Section 2.2.
 
 With g the gradient of the whole training set at w_a, and g_a = n^-1 sum_j grad L_j(w_j) that of this step's batches:
 

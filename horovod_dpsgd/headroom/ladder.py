@@ -1,4 +1,4 @@
-"""The values that the search tries, called the rungs of a ladder.
+"""Choose the learning rates, batch sizes or warm-ups that the search tries: the rungs of a ladder.
 
 From rung to rung the learning rate or batch grows, or the warm-up shrinks, by the same factor. Rung 0 is the recipe's.
 """

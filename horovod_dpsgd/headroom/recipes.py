@@ -1,4 +1,4 @@
-"""Short runs of a script that calls `horovod_dpsgd.training.main`: its options control the whole run."""
+"""Start short runs of a script that calls `horovod_dpsgd.training.main`, whose options control the whole run."""
 
 import json
 import shlex

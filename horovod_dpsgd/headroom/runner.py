@@ -1,4 +1,4 @@
-"""Learners run this instead of the script: `python -m horovod_dpsgd.headroom.runner ARGUMENTS DPSGD_TRIAL=SPEC`.
+"""Run a user's script as a trial: `python -m horovod_dpsgd.headroom.runner ARGUMENTS DPSGD_TRIAL=SPEC`.
 
 The script runs in this module's namespace. So multiprocessing and Lightning, which start further learners by importing
 the main module again, run those as trials too. They find the spec in the environment.

@@ -1,4 +1,4 @@
-"""Short runs of a script without a recipe. The learners start `runner`, which runs the script as a trial."""
+"""Start short runs of a script without a recipe. The learners start `runner`, which runs the script as a trial."""
 
 import json
 import shlex

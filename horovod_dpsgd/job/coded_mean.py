@@ -1,4 +1,4 @@
-"""The mean of the learners' weights by `codes`, in about a sixth of the bytes of an all-reduce.
+"""Average the learners' weights in the compressed form of `codes`: about a sixth of the bytes of an all-reduce.
 
 Each learner owns a piece of the weights. It decodes the others' values of that piece against its own, and they decode
 its mean against theirs (reduce-scatter and all-gather). All get the same bits, which differ from the exact mean by

@@ -1,4 +1,4 @@
-"""A learner's share of its node: CPU cores and a GPU."""
+"""Give a learner its share of the node's CPU cores, and a GPU."""
 
 import logging
 import os

@@ -1,4 +1,4 @@
-"""What the learners of a job do together: collective calls, and waiting for each other."""
+"""Provide the collective calls of a job's learners, and their waiting for each other."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Random seeds: the same for all learners, or a stream of its own for each purpose."""
+"""Derive random seeds: one that all learners share, or a separate stream for each purpose."""
 
 import random
 import zlib

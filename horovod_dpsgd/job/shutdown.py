@@ -1,4 +1,4 @@
-"""The end of a learner's process: after an exception, or when the script ends."""
+"""Shut a learner's process down, after an exception or when the script ends."""
 
 import atexit
 import faulthandler

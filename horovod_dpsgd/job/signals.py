@@ -1,4 +1,4 @@
-"""Signals during training: save a checkpoint, or save one and exit.
+"""Handle signals during training: save a checkpoint, or save one and exit.
 
 SIGUSR1 asks for a checkpoint. SIGUSR2, SIGTERM and SIGINT ask for a checkpoint and the end. Open MPI's mpirun forwards
 the first two; at SIGTERM it kills the learners within half a second. MPICH's forwards all but SIGUSR2, which kills it.

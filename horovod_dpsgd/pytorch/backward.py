@@ -1,4 +1,4 @@
-"""The backward pass that is running. These functions are for hooks, which autograd calls during that pass."""
+"""Inspect the backward pass that is running. These functions are for hooks, which autograd calls during that pass."""
 
 from collections.abc import Callable
 

@@ -1,4 +1,4 @@
-"""PyTorch's default process group for scripts that do not call `init_process_group()`.
+"""Start PyTorch's default process group for scripts that do not call `init_process_group()`.
 
 Such a script sees a group, but it is made only when a call needs it: making one is collective, takes memory on a GPU,
 and rules out the script's own `init_process_group()`. Scripts may have imported PyTorch's functions by name, so these

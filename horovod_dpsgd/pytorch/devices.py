@@ -1,4 +1,4 @@
-"""GPUs: which one a device is, and reading small results from one without waiting for it."""
+"""Identify a GPU, and read small results from it without waiting for it."""
 
 import os
 

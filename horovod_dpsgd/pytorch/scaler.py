@@ -1,4 +1,4 @@
-"""What `torch.amp.GradScaler` tells an optimizer that unscales gradients itself.
+"""Read what `torch.amp.GradScaler` tells an optimizer that unscales gradients itself.
 
 With other optimizers it skips `step()` after an overflow. A learner has to average in that step, too.
 """

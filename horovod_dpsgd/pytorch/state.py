@@ -1,4 +1,4 @@
-"""How PyTorch saves and loads the state of an optimizer."""
+"""Helpers that depend on how PyTorch saves and loads the state of an optimizer."""
 
 import gc
 import inspect

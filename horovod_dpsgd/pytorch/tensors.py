@@ -1,4 +1,4 @@
-"""What is inside a tensor: the count of in-place writes to it, and the tensors that a subclass wraps."""
+"""Look inside a tensor: the count of in-place writes to it, and the tensors that a subclass wraps."""
 
 import math
 from collections.abc import Iterable, Iterator

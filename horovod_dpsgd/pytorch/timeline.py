@@ -1,4 +1,4 @@
-"""Where the time of a training run goes. Code names what it does with `section`, and a `Timeline` adds that up.
+"""Measure where the time of a training run goes. Code names what it does with `section`, and a `Timeline` adds that up.
 
 On a GPU the sections are bounded by events in its stream, which are read once it has passed them. So measuring never
 waits for the GPU, and what the host does while the GPU still has queued work takes no time.

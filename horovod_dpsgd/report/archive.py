@@ -1,4 +1,4 @@
-"""Packed folders of runs: where there is DIR.zip, DIR/NAME/result.json may be a file in it.
+"""Read run folders from zip files: where there is DIR.zip, DIR/NAME/result.json may be a file in it.
 
 `zip -r DIR.zip DIR` packs such a folder, and `unzip DIR.zip` unpacks it. Runs are read from either.
 """

@@ -1,4 +1,4 @@
-"""How runs differ: in the algorithm, in the conditions under which algorithms are compared, and in the seed."""
+"""Find how runs differ: in the algorithm, in the conditions under which algorithms are compared, and in the seed."""
 
 import json
 from collections.abc import Collection, Iterable, Sequence

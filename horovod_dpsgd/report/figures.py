@@ -1,4 +1,4 @@
-"""Curves over training steps: a thick line for the median over seeds, thin lines for the runs."""
+"""Draw curves over training steps: a thick line for the median over seeds, and thin lines for the runs."""
 
 import math
 import textwrap

@@ -1,4 +1,4 @@
-"""A comparison of runs as one HTML file: tables, curves, settings and the machines that ran them.
+"""Write a comparison of runs as one HTML file: tables, curves, settings and the machines that ran them.
 
 `templates/` has the text; this module and `figures` make what is filled in.
 """

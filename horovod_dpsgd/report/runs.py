@@ -1,4 +1,4 @@
-"""Reading the results and metrics of run folders."""
+"""Read the results and metrics of run folders."""
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping

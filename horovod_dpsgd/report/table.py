@@ -1,4 +1,4 @@
-"""Runs as a Markdown table, with median and range over the seeds."""
+"""Write runs as a Markdown table, with the median and range over the seeds."""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""Means for logging, which wait for nobody: each learner announces its latest values now and then."""
+"""Average values for logging without waiting: each learner announces its latest values now and then."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""The mean of all learners' models in a script."""
+"""Give a script the mean of all learners' models."""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager

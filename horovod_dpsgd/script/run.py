@@ -1,4 +1,4 @@
-"""A learner's part in the training run: where the run stands, its state, and what happens around each step.
+"""Track a learner's position and state in the training run, and do the work that surrounds each step.
 
 `Run` is that of a fixed group. `ElasticRun` adds what it takes to join a job that is running.
 """

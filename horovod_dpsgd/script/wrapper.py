@@ -1,4 +1,4 @@
-"""An optimizer around another one: scripts, schedulers and frameworks use it as if it were that one."""
+"""Wrap an optimizer, so that scripts, schedulers and frameworks can use the wrapper in its place."""
 
 import copy
 import logging

@@ -1,4 +1,4 @@
-"""The limits that control groups (cgroups) set on this process: the CPU time and memory of a container or job.
+"""Read the limits that control groups (cgroups) set on this process: the CPU time and memory of a container or job.
 
 The number of cores and the free memory that the kernel reports are the machine's. They ignore the limits of `docker
 --cpus --memory`, Kubernetes and Slurm's `--mem`. A limit holds for a group and all groups below it, so the groups above

@@ -1,4 +1,4 @@
-"""What kind of device each network interface is, and how fast.
+"""Find out what kind of device each network interface is, and how fast it is.
 
 The kernel is asked directly, because /sys/class/net may show the interfaces of another network namespace.
 """

@@ -1,4 +1,4 @@
-"""Files that exist only in memory, and the paths by which other processes of this user can open them."""
+"""Create files that exist only in memory, with paths by which other processes of this user can open them."""
 
 import ctypes
 import os

@@ -1,4 +1,4 @@
-"""How Open MPI 5's daemon on this host has reached mpirun, from the kernel's tables. Nothing is sent."""
+"""Find out from the kernel's tables how Open MPI 5's daemon on this host has reached mpirun. Nothing is sent."""
 
 import re
 import sys

@@ -1,4 +1,4 @@
-"""Which checkpoints are kept, in every kind of job.
+"""Decide which checkpoints are kept, in every kind of job.
 
 The newest `keep` that were requested stay: by a number of steps or minutes, by a signal, or by the end of the run.
 Those of the default clock are temporary: the next checkpoint replaces them, and they displace no requested one.

@@ -1,4 +1,4 @@
-"""Shared by all command lines: a user's mistake is one line, from one process of a job, and exit status 2."""
+"""Parse command lines, and report a user's mistake as one line, from one process of a job, with exit status 2."""
 
 import argparse
 import math

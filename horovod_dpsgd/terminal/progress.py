@@ -1,4 +1,4 @@
-"""Progress output: a bar in a terminal, and whole lines elsewhere.
+"""Show progress: a bar in a terminal, and whole lines elsewhere.
 
 mpirun, horovodrun and Slurm forward a program's output line by line. A bar writes carriage returns, so it would not
 appear there until the end.

@@ -1,4 +1,4 @@
-"""The paper's diagnostics in a training run: the dynamics of the current step."""
+"""Measure the paper's diagnostics at the current step of a training run."""
 
 from collections.abc import Callable, Iterator
 

@@ -1,4 +1,4 @@
-"""Divergence is a result: it ends a run early, and is recorded.
+"""Detect that a run has diverged, so that it ends early and records this as its result.
 
 A run has diverged if its training loss or final held-out loss is not finite, or if the loss fell and then stays at
 chance (ln K, unless the task says otherwise). A run whose loss never fell may only be slow. It continues, and has

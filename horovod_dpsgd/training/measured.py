@@ -1,4 +1,4 @@
-"""A learner's record of its steps: losses and times."""
+"""Record the losses and times of a learner's steps."""
 
 import math
 import time

@@ -1,4 +1,4 @@
-"""What a run tells its user: the plan, each evaluation, and how it has ended."""
+"""Word the messages of a run: its plan, each evaluation, and how it has ended."""
 
 import math
 import os

@@ -1,4 +1,4 @@
-"""The result of a run: the content of `result.json`."""
+"""Assemble the result of a run, which is stored as `result.json`."""
 
 from collections import Counter
 from typing import Any

@@ -1,4 +1,4 @@
-"""How each method connects its learners, averages, saves, and leaves when it is preempted.
+"""Implement each compared method: how it connects its learners, averages, saves, and leaves when it is preempted.
 
 Each is a generator of steps, which returns when the model has its final weights and these are saved.
 """

@@ -1,4 +1,4 @@
-"""What the comparison runs: the situations, the methods, and the settings that are tuned."""
+"""Define what the comparison runs: the situations, the methods, and the settings that are tuned."""
 
 from dataclasses import dataclass, field
 from itertools import cycle

@@ -1,4 +1,4 @@
-"""Fair timing: contenders alternate, and all learners start together.
+"""Time methods fairly: they alternate, and all learners start together.
 
 Contenders run A B C A B C ..., so that a disturbance of the machine affects all of them equally. The ratio of two
 contenders is taken within each round, and the median over the rounds is reported. A round lasts until the last learner

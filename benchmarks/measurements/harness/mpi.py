@@ -1,4 +1,4 @@
-"""Command lines of mpirun, for Open MPI and MPICH."""
+"""Build command lines of mpirun, for Open MPI and MPICH."""
 
 import functools
 import subprocess

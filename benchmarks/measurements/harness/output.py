@@ -1,4 +1,4 @@
-"""Results of a measurement: JSON lines in a file, and a table on the terminal. Only rank 0 writes.
+"""Write the results of a measurement as JSON lines in a file, and as a table on the terminal. Only rank 0 writes.
 
 The first line of the file describes the run: command, machine, versions.
 """

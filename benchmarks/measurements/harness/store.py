@@ -1,4 +1,4 @@
-"""Results of measurements, in files with one line of JSON for each."""
+"""Store and read the results of measurements, in files with one line of JSON for each."""
 
 import fcntl
 import json

@@ -1,1 +1,1 @@
-"""What a step with AdamW is worth, compared with one of DDP: a small Llama is trained from scratch."""
+"""Measure what a step with AdamW is worth, compared with one of DDP, by training a small Llama from scratch."""

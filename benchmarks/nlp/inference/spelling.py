@@ -1,4 +1,7 @@
-"""The bytes that each token stands for. A tokenizer's `decode` cannot tell, since a token may be half a character."""
+"""Find the bytes that each token stands for.
+
+A tokenizer's `decode` cannot tell, since a token may be half a character.
+"""
 
 import re
 from functools import cache

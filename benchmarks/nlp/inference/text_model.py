@@ -1,4 +1,4 @@
-"""What language models and text classifiers read of a run alike."""
+"""The parts of inference that language models and text classifiers share."""
 
 import filecmp
 import json

@@ -1,4 +1,6 @@
-"""Theorem 1: if learners are distributed as N(0, sigma^2 I) around w, DPSGD minimizes a smoothed loss
+"""Estimate the smoothed loss of Theorem 1, and how smooth a loss is.
+
+Theorem 1: if learners are distributed as N(0, sigma^2 I) around w, DPSGD minimizes a smoothed loss
 
     L~(w) = E[L(w + d)],  d ~ N(0, sigma^2 I).
 

@@ -1,4 +1,4 @@
-"""The edge of stability: the largest learning rate at which SGD and DPSGD descend a quadratic loss."""
+"""Compute the edge of stability: the largest learning rate at which SGD and DPSGD descend a quadratic loss."""
 
 import math
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""How the spread of the learners' weights smooths the loss, at each checkpoint (Section 2.1)."""
+"""Measure how the spread of the learners' weights smooths the loss, at each checkpoint (Section 2.1)."""
 
 from collections.abc import Sequence
 

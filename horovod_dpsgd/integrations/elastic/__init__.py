@@ -1,1 +1,1 @@
-"""What accelerate and Trainer need in an elastic job, where any learner may be gone."""
+"""Adapt accelerate and Trainer to elastic jobs, in which any learner may be gone."""

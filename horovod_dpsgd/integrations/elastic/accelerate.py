@@ -1,4 +1,4 @@
-"""accelerate in an elastic job. It must not use its process group, because any learner may be gone."""
+"""Run accelerate in an elastic job. It must not use its own process group, because any learner may be gone."""
 
 import functools
 import math

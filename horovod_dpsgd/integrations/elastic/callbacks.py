@@ -1,4 +1,7 @@
-"""Trainer's callbacks in an elastic job. They expect one main process, but here that role passes between learners."""
+"""Adapt Trainer's callbacks to an elastic job.
+
+They expect one main process, but here that role passes between learners.
+"""
 
 import copy
 from typing import Any

@@ -1,4 +1,4 @@
-"""The folders that accelerate and Trainer save in an elastic job, whose learners may die at any time."""
+"""Save the folders of accelerate and Trainer in an elastic job, whose learners may die at any time."""
 
 import glob
 import json

@@ -1,4 +1,4 @@
-"""Trainer in an elastic job: it logs, evaluates, saves and ends by the step of the job, and not by its own."""
+"""Make Trainer log, evaluate, save and end by the step of an elastic job, instead of by its own."""
 
 import logging
 import os

@@ -1,4 +1,4 @@
-"""The threads of the network: one event loop for all connections, and workers for large transfers and for coding."""
+"""Run the network's threads: one event loop for all connections, and workers for large transfers and for coding."""
 
 import asyncio
 import functools

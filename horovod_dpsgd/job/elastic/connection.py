@@ -1,4 +1,4 @@
-"""Bytes over one TCP connection, for coroutines.
+"""Send and receive bytes over one TCP connection, from coroutines.
 
 Plain sockets are used because a wait for gloo cannot be interrupted: each learner that falls silent would leave a
 thread and a connection behind. asyncio's streams would copy every tensor, and need the GIL for every piece of it.

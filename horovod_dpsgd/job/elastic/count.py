@@ -1,4 +1,4 @@
-"""The step of an asynchronous elastic job: the number of batches of all learners, divided by the number of places."""
+"""Count the steps of an asynchronous elastic job: the batches of all learners, divided by the number of places."""
 
 from collections.abc import Sequence
 from itertools import zip_longest

@@ -1,4 +1,4 @@
-"""The start of every connection: both sides prove that they know the job's secret, start TLS, and exchange greetings.
+"""Open a connection: both sides prove that they know the job's secret, start TLS, and exchange greetings.
 
     client                                     listener
     protocol, nonce                    ->

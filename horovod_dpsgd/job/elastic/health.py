@@ -1,4 +1,4 @@
-"""The state of this learner's weights. Only `Health` changes it.
+"""Track whether this learner's weights are good, outdated or diverged. Only `Health` changes this state.
 
     GOOD ---------------- note_outdated(): the job has gone far without them ----> OUTDATED
     GOOD or OUTDATED ---- check(): they are not finite, or have exploded --------> DIVERGED

@@ -1,4 +1,4 @@
-"""Messages between two learners: a header in JSON, then the bytes of a tensor. Nothing is pickled."""
+"""Send and receive messages between two learners: a header in JSON, then the bytes of a tensor. Nothing is pickled."""
 
 import asyncio
 import json

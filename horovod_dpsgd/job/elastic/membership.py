@@ -1,4 +1,4 @@
-"""How a learner becomes part of a job: it takes a place, and then the state of a learner that trains.
+"""Make a learner part of an elastic job: it takes a place, and then the state of a learner that trains.
 
 If nobody trains, the learner with the newest checkpoint begins the job, and if one comes later with a checkpoint that
 is ahead of the job, all resume from that. Otherwise the job's step is the median of its learners' steps.

@@ -1,4 +1,4 @@
-"""How well a job is doing: what a learner measures of itself for its heartbeats, and the report of all learners."""
+"""Measure a learner's progress for its heartbeats, and report on all learners of the job."""
 
 import logging
 import time

@@ -1,4 +1,4 @@
-"""A learner's links to all others: their heartbeats and messages, and waiting for these."""
+"""Keep a learner's links to all others: exchange heartbeats and messages, and wait for them."""
 
 import asyncio
 import itertools

@@ -1,4 +1,4 @@
-"""Another learner, for as long as the link to it lasts: its status, and the messages to and from it.
+"""Represent another learner while the link to it lasts: its status, and the messages to and from it.
 
 A link has two connections. The main one keeps the order of its messages. The other is for urgent messages: on the main
 one they would wait behind weights, also in the buffers of the kernel and of tunnels, where nothing can overtake.

@@ -1,4 +1,6 @@
-"""The ranks of one learner. Its rank 0, the leader, is the member of the job, and the other ranks are its followers.
+"""Connect the ranks of one elastic learner.
+
+Its rank 0, the leader, is the member of the job, and the other ranks are its followers.
 
 All ranks run the same code. Whatever depends on other learners is decided by the leader and sent to the followers, so
 the ranks cannot disagree on the state of the job. They are on one host, and talk through pipes: unlike a process group,

@@ -1,4 +1,4 @@
-"""What the launcher and its learners tell each other: who has joined, trained and exited, and whether the job is done.
+"""Record, for the launcher and its learners, who has joined, trained and exited, and whether the job is done.
 
 The records are lines in a file that exists only in the launcher's memory. A full disk or a cleaned temporary directory
 therefore cannot affect a job, and a launcher that is killed leaves nothing behind.

@@ -1,4 +1,4 @@
-"""The all-reduces and broadcasts of each step among the ranks of an elastic learner, through shared memory.
+"""All-reduce and broadcast among the ranks of an elastic learner, through shared memory.
 
 The ranks are on one host. gloo would connect them by TCP, through threads that cost as much as a small model's backward
 pass, and waiting for it means polling. Here each rank writes to its own slot and sleeps on a pipe, until the leader has

@@ -1,4 +1,7 @@
-"""A state dict as a message: its outline in JSON, and the bytes of its tensors. Unpacking it runs no sent code."""
+"""Pack a state dict into a message: its outline in JSON, and the bytes of its tensors.
+
+Unpacking it runs no sent code.
+"""
 
 import math
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Who is the first learner, which writes the results, and whether it has done so.
+"""Choose the first learner, which writes the results, and track whether it has written them.
 
 One rule, `choose_writer`, decides after every step and every mean of the weights. A learner whose script reads
 `is_first` as False relies on the first learner to do that part of the script. The first learner confirms it by

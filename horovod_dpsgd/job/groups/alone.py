@@ -1,4 +1,4 @@
-"""A single learner, which needs no library to talk to others."""
+"""The communication backend of a job with one learner, which needs neither MPI nor torch.distributed."""
 
 from __future__ import annotations
 

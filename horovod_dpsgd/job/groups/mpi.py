@@ -1,4 +1,4 @@
-"""The learners of an MPI job."""
+"""The communication backend that uses MPI."""
 
 from __future__ import annotations
 

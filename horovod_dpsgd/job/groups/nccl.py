@@ -1,4 +1,4 @@
-"""A group whose tensors are on GPUs, one for each learner: one communicator of NCCL's."""
+"""The communication backend for tensors on GPUs: one NCCL communicator, with one GPU for each learner."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Open MPI's settings: by environment variables before it starts, and by its tools interface (MPI_T) afterwards.
+"""Configure Open MPI: by environment variables before it starts, and by its tools interface (MPI_T) afterwards.
 
 Over TCP, Open MPI divides messages among the network interfaces with the lowest nominal latency, by their speeds. A Put
 takes only the first of these interfaces. By default all have the same latency.

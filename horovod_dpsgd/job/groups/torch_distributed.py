@@ -1,4 +1,4 @@
-"""The learners of a job that torchrun, accelerate or Slurm has started, or of a process group that the script has made.
+"""The communication backend for jobs of torchrun, accelerate or Slurm, and for a script's own process group.
 
 Collective operations use a process group of gloo's, whatever the script's own uses. Small messages use the key-value
 store through which process groups are made.

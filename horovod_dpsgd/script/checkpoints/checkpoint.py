@@ -1,4 +1,4 @@
-"""The checkpoint that the library keeps for a script: the mean or each learner's own state, and what is registered."""
+"""Save and resume a script's checkpoint: the mean or each learner's own state, and the registered objects."""
 
 import copy
 import logging

@@ -1,4 +1,4 @@
-"""A state on its way to another learner. Each tensor travels exactly, as codes, or not at all.
+"""Pack a state for another learner. Each tensor travels exactly, as codes, or not at all.
 
 The receiver builds the same part of its own state, and describes those tensors in its request. The sender leaves out
 the ones that are equal. A `Download` is the receiver's side, and `answer` the sender's.

@@ -1,4 +1,4 @@
-"""How a learner gets the state of an elastic job, and gives it to others.
+"""Fetch the state of an elastic job for a learner that joins, and serve it to others.
 
     STARTING --enter()--> READY --the job begins-------------------------------------> TRAINING
                             '----the job is running--> JOINING --catch_up()----------> TRAINING

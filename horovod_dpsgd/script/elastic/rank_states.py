@@ -1,4 +1,4 @@
-"""One state for all ranks of an elastic learner: that of rank 0, and for each other rank what differs from it.
+"""Combine the states of an elastic learner's ranks: that of rank 0, and for each other rank what differs from it.
 
 Usually that is little. But a rank has its own shards and its own position in a stream, and it may have its own buffers,
 registered objects, or part of the optimizer's state. None of these is replaced by rank 0's.

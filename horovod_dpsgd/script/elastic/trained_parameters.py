@@ -1,4 +1,7 @@
-"""Which parameters the job trains. A new learner has missed the epochs in which its script freezes or unfreezes any."""
+"""Tell a new learner which parameters the job trains.
+
+It has missed the epochs in which its script freezes or unfreezes any.
+"""
 
 from itertools import compress
 

@@ -1,4 +1,4 @@
-"""Where each learner is in its data, for loops that read on from one interval to the next."""
+"""Track where each learner is in its data, for loops that read on from one interval to the next."""
 
 from typing import Any
 

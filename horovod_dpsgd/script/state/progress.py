@@ -1,4 +1,4 @@
-"""How far a run has come, in terms that stay valid when it resumes with another number of learners."""
+"""Record how far a run has come, in terms that stay valid when it resumes with another number of learners."""
 
 from horovod_dpsgd.script.warnings import log
 

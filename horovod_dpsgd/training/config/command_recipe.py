@@ -1,4 +1,4 @@
-"""The recipe of a command line: its options, on top of a recipe file or of an earlier run's `config.yaml`."""
+"""Build the recipe of a command line: its options, on top of a recipe file or of an earlier run's `config.yaml`."""
 
 import argparse
 import os

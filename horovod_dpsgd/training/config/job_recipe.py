@@ -1,4 +1,4 @@
-"""How the learners of an elastic job, each with its own command line, come to one recipe."""
+"""Agree on one recipe among the learners of an elastic job, each of which has its own command line."""
 
 import logging
 from typing import Any

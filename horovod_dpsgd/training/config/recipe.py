@@ -1,4 +1,4 @@
-"""A recipe: every hyper-parameter of a training run, from a YAML file, overridden by the command line."""
+"""Define and validate the recipe, which holds every hyperparameter of a training run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The YAML of recipes, in which values are what they look like.
+"""Parse the YAML of recipes so that values are what they look like.
 
 PyYAML reads YAML 1.1, where 1:4 is 64 (minutes and seconds), 010 is 8, and 1e-3 is text. Here 1e-3 is a number, and 1:4
 and dates are text, as in YAML 1.2. yes, no, on and off are still true and false.

@@ -1,4 +1,4 @@
-"""How the learners of a run work together: in lockstep, by a shared counter, or as an elastic job."""
+"""Coordinate the learners of a run: in lockstep, by a shared counter, or as an elastic job."""
 
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.job.elastic.learners import ElasticLearners

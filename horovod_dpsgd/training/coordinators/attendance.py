@@ -1,4 +1,4 @@
-"""Who has trained in an elastic job, and on how many samples."""
+"""Record which learners have trained in an elastic job, and on how many samples."""
 
 import time
 from typing import Any

@@ -1,4 +1,7 @@
-"""BatchNorm normalizes by the samples that one rank has at a time, so more ranks leave it fewer."""
+"""Check that each rank has enough samples for BatchNorm, and freeze its statistics where a recipe needs that.
+
+BatchNorm normalizes by the samples that one rank has at a time, so more ranks leave it fewer.
+"""
 
 from types import MethodType
 

@@ -1,4 +1,4 @@
-"""The model that a run starts with: the task's, with the weights of an earlier run if `init_from` names one."""
+"""Build the model that a run starts with: the task's, with the weights of an earlier run if `init_from` names one."""
 
 from functools import partial
 from itertools import dropwhile, takewhile

@@ -1,4 +1,4 @@
-"""The recipe key `fast_kernels`: TF32 for matrix products and convolutions, and cuDNN's autotuner."""
+"""Apply the recipe key `fast_kernels`: TF32 for matrix products and convolutions, and cuDNN's autotuner."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,4 +1,4 @@
-"""How a run starts, in every kind of job: read what is stored, settle the recipe, and then build the task."""
+"""Start a run in any kind of job: read what is stored, settle the recipe, and then build the task."""
 
 import argparse
 import os

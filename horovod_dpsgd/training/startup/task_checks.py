@@ -1,4 +1,4 @@
-"""Checks of a task that would otherwise end in a traceback, or in a wrong model."""
+"""Check a task for mistakes that would otherwise end in a traceback, or in a wrong model."""
 
 from collections.abc import Sequence
 from functools import cache

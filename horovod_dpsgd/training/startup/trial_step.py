@@ -1,4 +1,4 @@
-"""A training step and an evaluation on one rank's GPU, without communication, to find out whether the run fits."""
+"""Try a training step and an evaluation on one rank's GPU, without communication, to find out whether the run fits."""
 
 import gc
 from contextlib import suppress

@@ -1,4 +1,4 @@
-"""The evaluated mean with the lowest held-out loss, which a run keeps in RUN/best.pt.
+"""Keep the evaluated mean with the lowest held-out loss in RUN/best.pt.
 
 Every learner holds the mean while it is evaluated, so keeping it needs no communication. In an elastic job each learner
 offers it to its own disk, and so it survives the loss of a host.

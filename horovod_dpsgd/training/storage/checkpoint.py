@@ -1,4 +1,4 @@
-"""Checkpoints: n learners have n different models, so a checkpoint is a folder with a file for each of them.
+"""Save and load the checkpoints of a fixed group: folders with one file for each learner, since their models differ.
 
     checkpoints/step-00001000/learner-003.pt, ..., manifest.json
 

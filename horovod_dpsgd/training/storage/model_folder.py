@@ -1,4 +1,4 @@
-"""A run's model as a folder that its library can load, and the code that loads it.
+"""Export a run's model as a folder that its library can load, with the code that loads it.
 
 When a run starts, its task writes everything but the weights to RUN/export. So exporting needs neither the data nor the
 base model.

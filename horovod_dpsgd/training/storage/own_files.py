@@ -1,4 +1,4 @@
-"""A run folder may also hold files of its user, under any name. None of them is ever overwritten or deleted."""
+"""Protect the files that a user keeps in a run folder. They may have any name, and are never overwritten or deleted."""
 
 import os
 from itertools import count

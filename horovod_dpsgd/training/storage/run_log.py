@@ -1,4 +1,4 @@
-"""A run's folder: `config.yaml`, `metrics.jsonl`, TensorBoard events, `result.json`; and the progress on the screen.
+"""Write a run's `config.yaml`, `metrics.jsonl`, TensorBoard events and `result.json`, and show its progress.
 
 `result.json` appears when the run has completed or diverged, `interrupted.json` when it was asked to end.
 
