@@ -1,4 +1,4 @@
-"""Add to an exported acoustic model what it needs besides weights: the features it expects, and what its outputs are."""
+"""Describe an exported acoustic model: which features it expects, and what its outputs are."""
 
 from importlib.util import find_spec
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Write the model's results as Markdown tables: errors, mixing at scale, waiting under jitter, the spread of a delay."""
+"""Write the model's results as tables: errors, mixing at scale, waiting under jitter, the spread of a delay."""
 
 from collections.abc import Sequence
 
