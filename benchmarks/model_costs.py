@@ -40,7 +40,12 @@ REPORT = "costs.md"
 
 @dataclass(frozen=True)
 class Net:
-    """One of the paper's networks. batch: size for a learner, by scale; epoch: number of samples, counted in `unit`."""
+    """One of the paper's networks.
+
+    Attributes:
+        batch: Size for a learner, by scale.
+        epoch: Number of samples, counted in `unit`.
+    """
 
     label: str
     recipe: str  # BENCHMARK/NAME

@@ -19,9 +19,12 @@ class LAMB(torch.optim.Optimizer):
     1 for the whole group, whose update is then AdamW's; `without_adaptation` makes such groups. Under DPSGD the weights
     x, also in the norms, are the mixed weights w_s,j(t), while g is the gradient at w_j(t).
 
-    betas: decay rates of the two moments, each in [0, 1). The defaults are the paper's for BERT, except lr, which
-        depends on the batch size.
     Raises ValueError for a number out of range; `step` raises RuntimeError for a sparse gradient.
+
+    The defaults are the paper's for BERT, except lr, which depends on the batch size.
+
+    Args:
+        betas: Decay rates of the two moments, each in [0, 1).
     """
 
     def __init__(
@@ -80,7 +83,11 @@ class LAMB(torch.optim.Optimizer):
 
 
 def first_moments(p: Tensor, fused: bool = False) -> dict[str, Tensor]:
-    """Return the initial state of Adam, AdamW and LAMB for a parameter. fused: for PyTorch's fused kernels."""
+    """Return the initial state of Adam, AdamW and LAMB for a parameter.
+
+    Args:
+        fused: Whether the state is for PyTorch's fused kernels.
+    """
     # The dtype and the device that PyTorch uses. In bfloat16 the step count would stop at 256
     precise = torch.get_default_dtype() == torch.float64 and not fused
     dtype = torch.float64 if precise else torch.float32

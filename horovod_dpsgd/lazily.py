@@ -4,7 +4,11 @@ from collections.abc import Callable, Mapping
 
 
 def importer(package: str, modules: Mapping[str, str]) -> Callable[[str], object]:
-    """Return the package's `__getattr__` (PEP 562). modules: the module below the package that has each name."""
+    """Return the package's `__getattr__` (PEP 562).
+
+    Args:
+        modules: The module below the package that has each name.
+    """
 
     def __getattr__(name: str) -> object:  # noqa: N807
         if name not in modules:

@@ -18,15 +18,17 @@ Compression: TypeAlias = Literal["none", "bfloat16", "auto"] | float
 class Mixing:
     """How learners mix their weights. Raises ValueError for values of a wrong type or size.
 
-    compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
-        their float32 size (see `gossip.codecs.modulo`). With "auto" each pair sends what its link carries in a step.
-    local_steps: average only once in this many steps; nothing is sent in between.
-    mixing_strength: move only this fraction of the way to the average. A number, or a function of the step.
-    mixing_delay: average the weights of this many steps ago, so that an exchange may take longer than a step. It must
-        be below `local_steps`.
-    mix_after_update: average the updated weights. By default the update is applied to the averaged weights.
-    outer_lr, outer_momentum: an outer optimizer over the local steps, as in DiLoCo (see `algorithms.outer`). It mixes
-        after the update.
+    Attributes:
+        compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
+            their float32 size (see `gossip.codecs.modulo`). With "auto" each pair sends what its link carries in a
+            step.
+        local_steps: Average only once in this many steps; nothing is sent in between.
+        mixing_strength: Move only this fraction of the way to the average. A number, or a function of the step.
+        mixing_delay: Average the weights of this many steps ago, so that an exchange may take longer than a step. It
+            must be below `local_steps`.
+        mix_after_update: Average the updated weights. By default the update is applied to the averaged weights.
+        outer_lr, outer_momentum: An outer optimizer over the local steps, as in DiLoCo (see `algorithms.outer`). It
+            mixes after the update.
     """
 
     compression: Compression = "none"
@@ -101,7 +103,11 @@ def refusal(
     rescale_updates: bool | None = None,
     slow_momentum: bool = False,
 ) -> str | None:
-    """Return why these options do not work together, or None. topology: its name."""
+    """Return why these options do not work together, or None.
+
+    Args:
+        topology: The topology's name.
+    """
     is_number = ranks_per_learner is not True and isinstance(ranks_per_learner, Integral) and int(ranks_per_learner) > 0
     if not (is_number or ranks_per_learner in (None, "host")):
         return f'ranks_per_learner is "host" or a whole number, 1 or more, not {ranks_per_learner!r}'

@@ -26,13 +26,18 @@ memcmp.argtypes = ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t
 class FlatParameters:
     """The layout of a model's trainable parameters in a flat buffer.
 
-    these: the parameters to include, by default the model's trainable ones. They need not be the model's.
-    numel: elements of the flat buffer. Each parameter is padded to whole cache lines, with zeros.
-    dtype: of the flat buffer. It can hold every parameter exactly: float32 if some are float32 and others bfloat16.
-    strides: of each parameter in the flat buffer. Dimensions of size 1 have stride 1, so equal orders compare equal.
-
     Tied parameters appear once, frozen ones not at all. A parameter keeps its strides (channels-last, transposed).
     Raises ValueError if there are no parameters, if any is complex or integer, and if they are on several devices.
+
+    Args:
+        these: The parameters to include, by default the model's trainable ones. They need not be the model's.
+
+    Attributes:
+        numel: Elements of the flat buffer. Each parameter is padded to whole cache lines, with zeros.
+        dtype: The type of the flat buffer. It can hold every parameter exactly: float32 if some are float32 and others
+            bfloat16.
+        strides: The strides of each parameter in the flat buffer. Dimensions of size 1 have stride 1, so equal orders
+            compare equal.
     """
 
     def __init__(self, model: nn.Module, these: Iterable[Tensor] | None = None) -> None:
@@ -78,8 +83,9 @@ class FlatParameters:
     def gather(self, tensors: list[Tensor] | None = None, out: Tensor | None = None) -> Tensor:
         """Copy the parameters to a flat buffer [numel], and return it.
 
-        tensors: copy these instead, one for each parameter (gradients, for instance).
-        out: the buffer to use, of any floating-point dtype. Its padding is not written.
+        Args:
+            tensors: Copy these instead, one for each parameter (gradients, for instance).
+            out: The buffer to use, of any floating-point dtype. Its padding is not written.
         """
         flat = self.zeros() if out is None else out
         with torch.no_grad():

@@ -109,7 +109,8 @@ def main() -> int:
 def fill(command: Sequence[str], hosts: Sequence[tuple[str, int]], sizes: Sequence[int]) -> list[str] | None:
     """Fill {np} and {hosts} into the command. Returns None if the hosts have too few slots for any of `sizes`.
 
-    sizes: the numbers of learners that the job may have; if empty, as many as there are slots.
+    Args:
+        sizes: The numbers of learners that the job may have; if empty, as many as there are slots.
     """
     slots = sum(number for _, number in hosts)
     fitting = [size for size in sizes or [slots] if 0 < size <= slots]

@@ -215,7 +215,11 @@ class Hierarchical(Topology):
     summed = True
 
     def __init__(self, size: int, seed: int = 0, node_of: Sequence[int] = ()) -> None:
-        """node_of: the number, 0 to N-1, of every learner's node; if not given, all are on one."""
+        """Group the learners by their nodes.
+
+        Args:
+            node_of: The number, 0 to N-1, of every learner's node; if not given, all are on one.
+        """
         super().__init__(size, seed)
         self.node_of = tuple(node_of) or (0,) * size
         if len(self.node_of) != size or set(self.node_of) != set(range(max(self.node_of) + 1)):
@@ -272,7 +276,12 @@ class Lazy(Topology):
     """
 
     def __init__(self, graph: Topology, local_steps: int = 1, strength: float | Callable[[int], float] = 1.0) -> None:
-        """local_steps: H; strength: gamma, in (0, 1], or a function of the step, equal on all learners."""
+        """Wrap a topology.
+
+        Args:
+            local_steps: H, the steps from one average to the next.
+            strength: The mixing strength gamma, in (0, 1], or a function of the step, equal on all learners.
+        """
         if local_steps < 1:
             raise ValueError(f"local_steps must be 1 or more, not {local_steps}")
         if not callable(strength) and not 0 < strength <= 1:
@@ -324,7 +333,8 @@ def lazy(graph: Topology, local_steps: int, strength: float | Callable[[int], fl
 class Present(Topology):
     """A topology over those of `size` places that have a learner. With all of them it is the topology itself.
 
-    places: those places, in order.
+    Attributes:
+        places: Those places, in order.
     """
 
     def __init__(self, graph: Topology) -> None:
@@ -357,9 +367,12 @@ TOPOLOGIES: dict[str, type[Topology]] = {
 
 
 def create(name: str, size: int, seed: int = 0, node_of: Sequence[int] = ()) -> Topology:
-    """Make the topology called `name`, such as "matching". node_of: every learner's node, for `hierarchical`.
+    """Make the topology called `name`, such as "matching".
 
     Raises ValueError, with all names, if there is none.
+
+    Args:
+        node_of: Every learner's node, for `hierarchical`.
     """
     if name not in TOPOLOGIES:
         raise ValueError(f"unknown topology {name!r}: choose one of {', '.join(TOPOLOGIES)}")

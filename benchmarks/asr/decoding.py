@@ -26,9 +26,12 @@ def log_posteriors(model: nn.Module, frames: np.ndarray) -> Iterator[Tensor]:
 
 
 def log_likelihoods(log_posteriors: Tensor, counts: np.ndarray, prior_weight: float = 1.0) -> np.ndarray:
-    """Return log p(state | frame) - log p(state), [T, K]. counts: the training frames of each state, [K].
+    """Return log p(state | frame) - log p(state), [T, K].
 
     By Bayes' rule that is log p(frame | state), up to a term that is the same for all states.
+
+    Args:
+        counts: The training frames of each state, [K].
     """
     counts = np.pad(counts, (0, log_posteriors.shape[1] - len(counts)))  # a model may have more states than its data
     log_priors = np.log(counts.clip(1) / counts.sum(), dtype=np.float32)

@@ -42,7 +42,11 @@ def save_files(prepared: Prepared | None, targets: Targets | None, folder: Path,
 
 
 def loading_code(dimensions: dict[str, Any], unroll: int, targets: Targets | None, own: OwnNetwork | None) -> str:
-    """Implement `Task.loading_code`. dimensions: the arguments of `AcousticModel`."""
+    """Implement `Task.loading_code`.
+
+    Args:
+        dimensions: The arguments of `AcousticModel`.
+    """
     built_in = [
         network_source.import_code(AcousticModel.__module__, "AcousticModel"),
         f"model = {network_source.call_code('AcousticModel', **dimensions)}",

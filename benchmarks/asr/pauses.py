@@ -25,7 +25,11 @@ def by_level(mels: np.ndarray) -> np.ndarray:
 
 
 def between(silence: np.ndarray, margin: int) -> Iterator[slice]:
-    """Yield the stretches between pauses, with up to `margin` frames of these at each end. silence: bool [T]."""
+    """Yield the stretches between pauses, with up to `margin` frames of these at each end.
+
+    Args:
+        silence: Whether each frame is silence, bool [T].
+    """
     speech = np.flatnonzero(~silence)
     for stretch in np.split(speech, 1 + np.flatnonzero(np.diff(speech) > max(SHORTEST, 2 * margin))):
         if len(stretch):

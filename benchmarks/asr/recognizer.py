@@ -16,7 +16,12 @@ from horovod_dpsgd.errors import DataError
 
 
 class PhoneRecognizer:
-    """A hybrid recognizer. model: in evaluation mode; transition_counts: from `decoding.count_transitions`."""
+    """A hybrid recognizer.
+
+    Args:
+        model: The acoustic model, in evaluation mode.
+        transition_counts: From `decoding.count_transitions`.
+    """
 
     def __init__(self, model: nn.Module, targets: Targets, transition_counts: np.ndarray) -> None:
         self._model = model

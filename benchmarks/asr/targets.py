@@ -20,8 +20,10 @@ UNKNOWN = -100  # the target of a state for which the model has no output; cross
 class Targets:
     """Kaldi's pdf-ids; or, for speech prepared from audio, senones or phone states.
 
-    manifest: that of the training data; counts: the training frames of each output; senones: the senone of each output,
-    in ascending order (None for the other two kinds).
+    Attributes:
+        manifest: That of the training data.
+        counts: The training frames of each output.
+        senones: The senone of each output, in ascending order (None for the other two kinds).
     """
 
     manifest: Manifest

@@ -62,7 +62,11 @@ def main() -> None:
 
 
 def _compare(sizes: Sequence[int], stopwatch: measure.Stopwatch, output: Output, ours: dict[str, Any] | None) -> None:
-    """Measure methods alternately at every size, and print a table. ours: gossip's options; None: Horovod alone."""
+    """Measure methods alternately at every size, and print a table.
+
+    Args:
+        ours: Gossip's options; None: Horovod alone.
+    """
     learners = stopwatch.learners
     gossip = shared_options.exchange_name(GOSSIP, **ours) if ours else GOSSIP
     rows = []

@@ -31,8 +31,10 @@ NETWORKS = {  # the link, and the options
 class Job:
     """A script of benchmarks/comm with a number of learners, on this host, on two emulated hosts or on two real ones.
 
-    quick: options that run.py --quick adds; link: the rate between emulated hosts; hosts: real ones, as mpirun takes
-    them.
+    Attributes:
+        quick: Options that run.py --quick adds.
+        link: The rate between emulated hosts.
+        hosts: Real ones, as mpirun takes them.
     """
 
     name: str
@@ -95,7 +97,11 @@ def jobs_between(hosts: str) -> list[Job]:
 
 
 def _steps(name: str, budget: int, link: str | None = None, algos: str = ALGOS, at_once: int = 2) -> Job:
-    """Return a comparison of steps that take about a second on one core. at_once: steps of a round."""
+    """Return a comparison of steps that take about a second on one core.
+
+    Args:
+        at_once: Steps of a round.
+    """
     options = ["--compare", "--algos", algos, "--model", "resnet18", "--batch-size", "16", "--image-size", "96"]
     options += ["--num-warmup-batches", "1", "--num-batches-per-iter", str(at_once), "--num-iters", "9"]
     return Job(name, STEP, 2, (*options, "--budget", str(budget)), SMALL_STEPS, link)

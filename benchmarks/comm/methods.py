@@ -39,8 +39,9 @@ def make_exchange(learners: Learners, weights: torch.Tensor, graph: str, compres
 class OtherMethods:
     """Other methods, each of which averages `own` [numel] once. Constructor and `close` are collective.
 
-    back_off: whether they wait by polling with a back-off. MPI's own wait is fastest, but it spins: with more
-    learners than cores it slows down those it waits for.
+    Attributes:
+        back_off: Whether they wait by polling with a back-off. MPI's own wait is fastest, but it spins: with more
+            learners than cores it slows down those it waits for.
     """
 
     def __init__(self, learners: Learners, numel: int) -> None:

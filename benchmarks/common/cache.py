@@ -55,7 +55,10 @@ def locked(folder: Path, writing: str = "to the cache") -> Iterator[None]:
     """Lock a folder during the block, and wait until no other process has locked it.
 
     The folder is created if it does not exist. On a file system without locks a warning is logged, and nothing is
-    locked. Raises DataError for an OSError, also for one in the block. writing: what is written, for the message.
+    locked. Raises DataError for an OSError, also for one in the block.
+
+    Args:
+        writing: What is written, for the message.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)

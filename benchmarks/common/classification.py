@@ -55,7 +55,11 @@ def evaluate(
 def predictions(
     inputs: Sequence[dict[str, str]], logits: Tensor, classes: Sequence[str], top: int
 ) -> Iterator[Prediction]:
-    """Yield the `top` most probable classes of each input. inputs: their fields, of which the last is shown."""
+    """Yield the `top` most probable classes of each input.
+
+    Args:
+        inputs: Their fields, of which the last is shown.
+    """
     best = logits.float().softmax(1).topk(min(top, len(classes)))
     for about, indices, probabilities in zip(inputs, best.indices.tolist(), best.values.tolist(), strict=True):
         fields: dict[str, str | int | float] = dict(about)

@@ -23,7 +23,13 @@ Input = TypeVar("Input")
 
 
 class Sample(NamedTuple):
-    """An image or a recording. name: for the user. cells: its row of a table. columns: their names, by role."""
+    """An image or a recording.
+
+    Attributes:
+        name: Its name, for the user.
+        cells: Its row of a table.
+        columns: Their names, by role.
+    """
 
     path: Path
     name: str
@@ -75,7 +81,12 @@ def _by_name(entries: Entries) -> Entries:
 
 
 def samples(request: Request, suffixes: tuple[str, ...], usual: Mapping[str, Sequence[str]]) -> Iterator[Sample]:
-    """Yield images or recordings. suffixes: those that a table may omit. usual: as in `Columns`."""
+    """Yield images or recordings.
+
+    Args:
+        suffixes: Those that a table may omit.
+        usual: As in `Columns`.
+    """
     columns = Columns(usual, "", "--column NAME", {"file": request.column})
     listing_of = cache(partial(Listing, suffixes=suffixes))
 

@@ -8,7 +8,11 @@ from horovod_dpsgd.training import Recipe
 
 
 def size(recipe: Recipe, limit: int | None, heldout: int, unit: str, say: Callable[[str], None]) -> int | None:
-    """Return `Task.interim_samples` for a task with this many held-out samples. unit: what these are called."""
+    """Return `Task.interim_samples` for a task with this many held-out samples.
+
+    Args:
+        unit: What these are called.
+    """
     if not limit or limit >= heldout:
         return None
     if recipe.eval_every:

@@ -62,8 +62,11 @@ def never_called(model: nn.Module, forward: Callable[[], object]) -> list[str]:
 def adapted(model: Any, rank: int, head: Sequence[str] = (), without: Collection[str] = ()) -> nn.Module:
     """Return a PeftModel with an adapter at each of the `layers` but the last, or for rank 0 the model itself.
 
-    head: the names of new modules, which are trained in full. without: layers that get no adapter. Raises UserError if
-    peft is not installed.
+    Raises UserError if peft is not installed.
+
+    Args:
+        head: The names of new modules, which are trained in full.
+        without: Layers that get no adapter.
     """
     if not rank:
         return model

@@ -27,10 +27,12 @@ from horovod_dpsgd.training.storage.saved_model import SavedModel
 class Evaluation(NamedTuple):
     """The scores of a model on some data.
 
-    data: what was scored, in words. summary: the task's own measures, in words.
-    figures: the keys of `heldout` in `result.json`, and further ones.
-    confusion: for a classifier, how often each class (row) was taken for each (column), in the order of "groups".
-    trained_on: how many of the samples the run has trained on, if that is known.
+    Attributes:
+        data: What was scored, in words.
+        summary: The task's own measures, in words.
+        figures: The keys of `heldout` in `result.json`, and further ones.
+        confusion: For a classifier, how often each class (row) was taken for each (column), in the order of "groups".
+        trained_on: How many of the samples the run has trained on, if that is known.
     """
 
     data: str
@@ -41,7 +43,12 @@ class Evaluation(NamedTuple):
 
 
 class Prediction(NamedTuple):
-    """The result for one input. fields: a row of a CSV or JSON file. line: for the terminal, after any stream."""
+    """The result for one input.
+
+    Attributes:
+        fields: A row of a CSV or JSON file.
+        line: For the terminal, after any stream.
+    """
 
     fields: dict[str, str | int | float]
     line: str
@@ -51,8 +58,9 @@ class Prediction(NamedTuple):
 class Request:
     """The inputs and options of `predict`, which its --help describes.
 
-    stream: shows a piece of text at once, if the results go to the terminal.
-    skip: reports an input that cannot be used. The line must name it.
+    Attributes:
+        stream: Shows a piece of text at once, if the results go to the terminal.
+        skip: Reports an input that cannot be used. The line must name it.
     """
 
     paths: Sequence[Path]
@@ -70,9 +78,13 @@ class Request:
 class TrainedModel:
     """The model of a run. This class can score any `Task`. Nothing writes to the run, or runs code from it.
 
-    recipe: the run's, with the device to use now. files: what the task's `save_config` has written.
-    options: the options of `predict` that apply, as named in `Request`.
-    own_formats: the suffixes of `Request.output` that `predict` writes by itself.
+    Args:
+        recipe: The run's, with the device to use now.
+
+    Attributes:
+        files: What the task's `save_config` has written.
+        options: The options of `predict` that apply, as named in `Request`.
+        own_formats: The suffixes of `Request.output` that `predict` writes by itself.
     """
 
     options: tuple[str, ...] = ()
@@ -136,7 +148,9 @@ class TrainedModel:
     def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
         """Score the model on other data than the run's held-out part. Collective.
 
-        data_dir: None for the run's own. split: None for the validation split, else the test split, else all data.
+        Args:
+            data_dir: None for the run's own.
+            split: None for the validation split, else the test split, else all data.
         """
         if split not in (None, "train"):
             raise UserError(f"task {self.recipe.task} has only the splits train and heldout, and no {split}")
@@ -171,7 +185,11 @@ class TrainedModel:
         return model.to(self.recipe.device).eval().requires_grad_(False)
 
     def file(self, name: str, what: str) -> Path:
-        """Return one of `files`. Raises DataError if the run lacks it. what: its contents, for that message."""
+        """Return one of `files`. Raises DataError if the run lacks it.
+
+        Args:
+            what: Its contents, for that message.
+        """
         if not (self.files / name).exists():
             why = f"it is older than that file, and train ... --output {self.run} --resume adds it"
             why = "it was trained on synthetic data" if self.recipe.synthetic else why

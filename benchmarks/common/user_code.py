@@ -17,7 +17,11 @@ NOT_THE_USERS = ("__main__", "benchmarks", "horovod_dpsgd")
 
 
 class UserCode:
-    """The `name` in a `file`. option: where the user has given FILE.py:NAME, for messages."""
+    """The `name` in a `file`.
+
+    Args:
+        option: Where the user has given FILE.py:NAME, for messages.
+    """
 
     def __init__(self, place: str, option: str) -> None:
         file, _, self.name = place.rpartition(":")

@@ -18,7 +18,8 @@ from horovod_dpsgd.training.storage.model_folder import CLASSES
 class ImageExport:
     """Implements `save_config` and `loading_code` of the image tasks.
 
-    network: the arguments of `models.make`, or the user's own.
+    Attributes:
+        network: The arguments of `models.make`, or the user's own.
     """
 
     network: dict[str, Any] | OwnNetwork

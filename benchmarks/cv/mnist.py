@@ -54,7 +54,12 @@ BROKEN = (gzip.BadGzipFile, zlib.error, EOFError, tarfile.TarError, zipfile.BadZ
 
 
 class MnistSource(NamedTuple):
-    """A folder with the verified files. origin: where they came from; reduced: whether they are only 5,000 digits."""
+    """A folder with the verified files.
+
+    Attributes:
+        origin: Where they came from.
+        reduced: Whether they are only 5,000 digits.
+    """
 
     path: Path
     origin: str
@@ -62,7 +67,12 @@ class MnistSource(NamedTuple):
 
 
 class Split(NamedTuple):
-    """images: uint8 [N, 28, 28], with background 0; labels: int64 [N], the digits 0 to 9."""
+    """The training or the test part of MNIST.
+
+    Attributes:
+        images: uint8 [N, 28, 28], with background 0.
+        labels: int64 [N], the digits 0 to 9.
+    """
 
     images: torch.Tensor
     labels: torch.Tensor

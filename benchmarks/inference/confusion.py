@@ -14,7 +14,11 @@ NAME_LENGTH = 30
 
 
 def draw(counts: np.ndarray, classes: Sequence[str], title: str, path: Path) -> None:
-    """counts: how often each class (row) was taken for each (column). Colors show the share of the row."""
+    """Draw a confusion matrix.
+
+    Args:
+        counts: How often each class (row) was taken for each (column). Colors show the share of the row.
+    """
     size = len(classes)
     percent = 100 * counts / counts.sum(1, keepdims=True).clip(1)
     side = min(4.5 + 0.3 * size, 14)

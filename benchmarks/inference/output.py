@@ -25,7 +25,8 @@ OF_EVALUATE = re.compile(rb'{"run": ".*", "step": |group,(samples,)?loss,|\x89PN
 def check(path: Path | None, formats: Collection[str] = FORMATS, inputs: Iterable[Path] = ()) -> None:
     """Raise UserError, before any work is done, if this file cannot or must not be written.
 
-    inputs: files and folders. In the folders, only an earlier output may be replaced.
+    Args:
+        inputs: Files and folders. In the folders, only an earlier output may be replaced.
     """
     if path is None:
         return

@@ -21,7 +21,11 @@ HELD_OUT = "heldout"  # as a split: what the run has evaluated on, by its own ru
 
 
 def open_run(args: argparse.Namespace, own_task: str | None = None) -> TrainedModel:
-    """Return the model that the options of `arguments.parser` name. own_task: FILE.py:NAME of a user's `Task`."""
+    """Return the model that the options of `arguments.parser` name.
+
+    Args:
+        own_task: FILE.py:NAME of a user's `Task`.
+    """
     run = saved_model.run_around(args.run)
     if not (run / CONFIG).is_file():
         raise UserError(f"{run} has no {CONFIG}: give the --output folder of a training command")

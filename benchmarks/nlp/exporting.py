@@ -97,7 +97,11 @@ def _adapter_code(model: Any, kind: str, class_names: Sequence[str]) -> str:
 
 
 def _tokenizer_code(tokenizer: Any, model_type: str | None = None) -> str:
-    """model_type: that in the folder's config.json, by which AutoTokenizer may choose other rules than were saved."""
+    """Return the code that loads an export's tokenizer.
+
+    Args:
+        model_type: That in the folder's config.json, by which AutoTokenizer may choose other rules than were saved.
+    """
     if tokenizer is None:
         return ""
     kind = "AutoTokenizer"

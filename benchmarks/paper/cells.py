@@ -27,7 +27,11 @@ def file_name(label: str) -> str:
 
 @dataclass(frozen=True)
 class Method:
-    """An algorithm and its optimizer. arguments: what it needs beside the recipe."""
+    """An algorithm and its optimizer.
+
+    Attributes:
+        arguments: What it needs beside the recipe.
+    """
 
     label: str
     arguments: tuple[str, ...]
@@ -72,11 +76,12 @@ class Net:
 class Cell:
     """The runs of a table's cell, which differ only in the seed.
 
-    row: headings and entries of the table's row, such as (("batch", "512"), ("rate", "16x")).
-    arguments: command-line arguments for the row's settings, and any others.
-    folder_name: the name of the run folders; by default made from network, row and method.
-    baseline: whether this is a reference run, which is not part of the sweep.
-    hosts, link: see `Job`.
+    Attributes:
+        row: Headings and entries of the table's row, such as (("batch", "512"), ("rate", "16x")).
+        arguments: Command-line arguments for the row's settings, and any others.
+        folder_name: The name of the run folders; by default made from network, row and method.
+        baseline: Whether this is a reference run, which is not part of the sweep.
+        hosts, link: See `Job`.
     """
 
     net: Net
@@ -121,7 +126,11 @@ class Cell:
 
 
 def by_rate(nets: Iterable[Net], batch: int, rates: Iterable[float], methods: Iterable[Method] = BOTH) -> list[Cell]:
-    """Return cells at a batch size and several peak rates. rates: in base rates of the recipe."""
+    """Return cells at a batch size and several peak rates.
+
+    Args:
+        rates: In base rates of the recipe.
+    """
     return [
         Cell(
             net,

@@ -24,7 +24,14 @@ RESULTS = (  # the columns of a CSV that all experiments have
 
 
 class Outcomes:
-    """What a report is made of. runs: those of each cell, maybe none. file: for the figure, without its suffix."""
+    """What a report is made of.
+
+    Args:
+        file: For the figure, without its suffix.
+
+    Attributes:
+        runs: Those of each cell, maybe none.
+    """
 
     def __init__(self, cells: Iterable[Cell], loaded: JobResults, file: Path) -> None:
         self.loaded = loaded
@@ -44,7 +51,11 @@ class Outcomes:
         return f"![{caption}]({self.file.name}{suffix}.png)"
 
     def table(self, row: Callable[[Cell, list[Run]], Mapping[str, object]]) -> str:
-        """Return a table with a row for each cell that has runs. row: returns its entries by heading."""
+        """Return a table with a row for each cell that has runs.
+
+        Args:
+            row: Returns its entries by heading.
+        """
         return markdown([row(cell, runs) for cell, runs in self.done.items()])
 
 
@@ -70,13 +81,15 @@ def by_result(_cell: Cell, run: Run) -> Line:
 class Experiment:
     """A table or figure of the paper, or one that goes beyond it.
 
-    runs: the subfolder of --runs and of results/. Experiments with the same folder share runs of the same name.
-    cost: the time for five seeds at CPU scale, on two cores.
-    paragraphs: writes the figures, and yields the paragraphs of the report.
-    cpu, paper: the cells at each scale. `paper` defaults to `cpu`.
-    results: the subfolder of results/, if it differs from `runs`.
-    demo: the jobs of a short demonstration. plan: turns cells into jobs.
-    key_columns: the CSV columns that identify a run.
+    Attributes:
+        runs: The subfolder of --runs and of results/. Experiments with the same folder share runs of the same name.
+        cost: The time for five seeds at CPU scale, on two cores.
+        paragraphs: Writes the figures, and yields the paragraphs of the report.
+        cpu, paper: The cells at each scale. `paper` defaults to `cpu`.
+        results: The subfolder of results/, if it differs from `runs`.
+        demo: The jobs of a short demonstration.
+        plan: Turns cells into jobs.
+        key_columns: The CSV columns that identify a run.
     """
 
     name: str

@@ -24,7 +24,11 @@ CELLS = [Cell(DEEP, method, 8, folder_name=method.style) for method in BOTH]
 
 
 class Seed(NamedTuple):
-    """A run's training losses by step, and its held-out error in percent. stopped: it ended before the last step."""
+    """A run's training losses by step, and its held-out error in percent.
+
+    Attributes:
+        stopped: It ended before the last step.
+    """
 
     steps: np.ndarray
     losses: np.ndarray

@@ -19,10 +19,13 @@ from horovod_dpsgd.system.files import write_whole
 
 
 def put(folder: Path, files: Mapping[str, Path]) -> None:
-    """Copy files into a folder, or into the archive that stands for it. files: by their path in the folder.
+    """Copy files into a folder, or into the archive that stands for it.
 
     An archive is replaced as a whole, so that an interruption leaves the old one. What is on disk beside an archive
     is read first, and so is replaced there. Raises UserError if the archive is damaged or cannot be locked.
+
+    Args:
+        files: The files, by their path in the folder.
     """
     path = archive.path_of(folder)
     packed = {}

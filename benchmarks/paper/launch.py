@@ -42,9 +42,12 @@ AS_TORCHRUN = (
 class Workspace:
     """Where and how jobs run.
 
-    folder: the parent of the run folders. launcher: the command before `python`, with {np} for the number of learners.
-    more: extra arguments for all runs, such as --data-dir. together: how many runs share one launch.
-    keep: a folder or archive for the files that reports need, without checkpoints. Runs in it are not repeated.
+    Attributes:
+        folder: The parent of the run folders.
+        launcher: The command before `python`, with {np} for the number of learners.
+        more: Extra arguments for all runs, such as --data-dir.
+        together: How many runs share one launch.
+        keep: A folder or archive for the files that reports need, without checkpoints. Runs in it are not repeated.
     """
 
     folder: Path
@@ -66,11 +69,13 @@ class JobResults:
 class Job:
     """One training run: `learners` x `python script arguments --output folder`.
 
-    hosts: if more than 1, they are emulated, with the bandwidth `link` in the notation of `tc`.
-    uses_mpi: whether MPI connects the learners, or torch.distributed.
-    files: the files in its folder that reports need. They are copied in order, so the last one marks a complete copy.
-    ended: the file in its folder that exists once the job has ended, and not before.
-    inputs: the runs whose checkpoints the job reads.
+    Attributes:
+        hosts: If more than 1, they are emulated, with the bandwidth `link` in the notation of `tc`.
+        uses_mpi: Whether MPI connects the learners, or torch.distributed.
+        files: The files in its folder that reports need. They are copied in order, so the last one marks a complete
+            copy.
+        ended: The file in its folder that exists once the job has ended, and not before.
+        inputs: The runs whose checkpoints the job reads.
     """
 
     name: str
@@ -241,7 +246,11 @@ def _run(jobs: list[Job], interpreter: list[str], script: str, workspace: Worksp
 
 
 def _keep(jobs: Iterable[Job], workspace: Workspace, overwrite: bool = False) -> None:
-    """Copy the files that reports need to `workspace.keep`. overwrite: also replace existing copies."""
+    """Copy the files that reports need to `workspace.keep`.
+
+    Args:
+        overwrite: Also replace existing copies.
+    """
     if workspace.keep is None:
         return
     missing = [job for job in jobs if overwrite or not archive.has(workspace.keep / job.name / job.files[-1])]

@@ -60,7 +60,12 @@ def _time(file: Path) -> int:
 
 
 def of_landscape(scene: str, what: str, seed: int, runs: tuple[Job, ...], learners: int, *options: str) -> Measurement:
-    """Return a measurement by `benchmarks/landscape.py`. what: its kind; scene: the network, as a part of its name."""
+    """Return a measurement by `benchmarks/landscape.py`.
+
+    Args:
+        what: Its kind.
+        scene: The network, as a part of its name.
+    """
     name = f"{scene}-{what}-seed{seed}"
     script = "benchmarks/landscape.py"
     arguments = ("--what", what, *options)

@@ -43,7 +43,11 @@ LOWER_RATES = tuple(Method(f"SSGD, rate {lr}", (*SSGD.arguments, "--lr", lr), "s
 
 
 def _variants(usual: Method, after: Method) -> tuple[Method, ...]:
-    """Return the averaging variants on the topology of `usual`. after: the one that averages after the update."""
+    """Return the averaging variants on the topology of `usual`.
+
+    Args:
+        after: The one that averages after the update.
+    """
     topology = usual.arguments[-1]
     return (
         SSGD,

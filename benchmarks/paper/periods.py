@@ -47,7 +47,11 @@ NOISE_RATIOS = {
 
 
 def headings(ends: Sequence[int]) -> list[str]:
-    """Return the headings of the periods. ends: the last step of each; one more period follows."""
+    """Return the headings of the periods.
+
+    Args:
+        ends: The last step of each; one more period follows.
+    """
     return [*(f"steps {low + 1} - {high}" for low, high in itertools.pairwise([0, *ends])), "later"]
 
 

@@ -23,7 +23,10 @@ Point = dict[str, Any]  # a point's coordinates and the values measured there: n
 class Points:
     """The content of a file that `measure_all` has written.
 
-    name: of the file, without its ending; setup: the settings that the values depend on; points: with their values.
+    Attributes:
+        name: The name of the file, without its ending.
+        setup: The settings that the values depend on.
+        points: The points, with their values.
     """
 
     name: str
@@ -56,9 +59,11 @@ def measure_all(
 ) -> list[Point]:
     """Return every point, in order, with the values of `measure(point)` added; save the same to `path`. Collective.
 
-    setup: all other settings that the values depend on; it becomes the first line of the file. Raises UserError, on all
-    learners, if the file was measured with another setup. Numbers that are not finite are null in the file, and NaN in
-    the result.
+    Raises UserError, on all learners, if the file was measured with another setup. Numbers that are not finite are null
+    in the file, and NaN in the result.
+
+    Args:
+        setup: All other settings that the values depend on; it becomes the first line of the file.
     """
     done = learners.by_first(lambda: _merge(path, setup, []))  # so that the learners append to new files
     missing = [point for point in points if _key(point) not in done]

@@ -61,8 +61,10 @@ class SlowLinkTask:
     """A task and its learning rates.
 
     The first seed tries all `rates`. The other seeds use the better one: `others[method]`, or else the first.
-    longer: the steps of further runs, in which the methods that send few bytes can make up for their higher loss.
-    more_learners: of further runs with `compression=64`, at the same global batch size.
+
+    Attributes:
+        longer: The steps of further runs, in which the methods that send few bytes can make up for their higher loss.
+        more_learners: The learners of further runs with `compression=64`, at the same global batch size.
     """
 
     net: Net

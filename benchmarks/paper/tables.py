@@ -115,8 +115,10 @@ def limits_table(outcomes: Outcomes, measure: Measure, harder_upwards: bool = Tr
     """Return a table with a line for each network: the hardest rate, batch or warm-up at which each method still works.
 
     That is the last at which no run failed, nor at any easier one. A run failed if it collapsed, or learned less than
-    half as much as the network's best run. Baselines do not count. harder_upwards: larger is harder, as for rates; for
-    warm-ups shorter is harder.
+    half as much as the network's best run. Baselines do not count.
+
+    Args:
+        harder_upwards: Larger is harder, as for rates; for warm-ups shorter is harder.
     """
     lines = []
     for net in outcomes.nets:
@@ -168,7 +170,11 @@ def name_places(axes: Axes, names: Mapping[float, str]) -> None:
 
 
 def draw_runs(axes: Axes, values: Mapping[float, Sequence[float]], label: str, style: Mapping[str, Any]) -> None:
-    """Draw a dot for each run and a line through the medians. values: of runs, by place on the x axis."""
+    """Draw a dot for each run and a line through the medians.
+
+    Args:
+        values: The values of the runs, by place on the x axis.
+    """
     places = sorted(values)
     axes.plot(places, [np.median(values[x]) for x in places], label=label, linewidth=1.8, **style)
     for x in places:
@@ -176,7 +182,11 @@ def draw_runs(axes: Axes, values: Mapping[float, Sequence[float]], label: str, s
 
 
 def sweep_report(measure: Measure, over: str, outcomes: Outcomes, limits: bool = True) -> Iterator[str]:
-    """Report results over "rate", "batch size" or "warm-up". limits: also say up to where each method works."""
+    """Report results over "rate", "batch size" or "warm-up".
+
+    Args:
+        limits: Also say up to where each method works.
+    """
     is_rate = over != "warm-up"
     yield from (measure.heading, results_table(outcomes, measure))
     if limits:

@@ -24,7 +24,12 @@ ROWS = 20_000  # of mixing matrices, read to count the messages of a topology wi
 
 @dataclass(frozen=True)
 class Cost:
-    """The cost of a message. start: seconds before the first byte; per_byte: seconds per byte."""
+    """The cost of a message.
+
+    Attributes:
+        start: Seconds before the first byte.
+        per_byte: Seconds per byte.
+    """
 
     start: float
     per_byte: float
@@ -37,7 +42,8 @@ class Cost:
 def traffic(shape: str, n: int) -> tuple[float, float]:
     """Return the messages in sequence, and the ratio of bytes sent to the bytes of the buffer, for `Cost.seconds`.
 
-    shape: one of `ALL_REDUCES`, or "" for an exchange with one partner.
+    Args:
+        shape: One of `ALL_REDUCES`, or "" for an exchange with one partner.
     """
     if shape == "ring":
         return 2.0 * (n - 1), 2.0 * (n - 1) / n
@@ -49,9 +55,15 @@ def traffic(shape: str, n: int) -> tuple[float, float]:
 def link_loads(topology: str, n: int, per_node: int) -> list[float]:
     """Return how many models a node sends to other nodes in a step, for each step of the topology's period.
 
-    It receives as many. per_node: learners per node, with consecutive ranks; the last node may have fewer. For random
-    topologies this is the expected number. For `exponential` per_node must be a power of two, and the number is an
-    upper bound unless n is one too. Raises ValueError for an unknown topology on several nodes.
+    It receives as many.
+
+    Raises ValueError for an unknown topology on several nodes.
+
+    For random topologies this is the expected number. For `exponential` per_node must be a power of two, and the number
+    is an upper bound unless n is one too.
+
+    Args:
+        per_node: Learners per node, with consecutive ranks; the last node may have fewer.
     """
     if n <= per_node:
         return [0.0]

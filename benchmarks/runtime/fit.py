@@ -106,7 +106,11 @@ def on_one_node(rows: Sequence[Row], cores: int) -> NodeCost:
 
 
 def between_two(rows: Sequence[Row], messages: float = 1.0) -> Cost:
-    """Fit the link between two learners on two nodes. messages: in sequence; 2 for an all-reduce of two learners."""
+    """Fit the link between two learners on two nodes.
+
+    Args:
+        messages: The number of messages in sequence; 2 for an all-reduce of two learners.
+    """
     nbytes, times = (np.array([row[key] for row in rows], dtype=float) for key in ("bytes", "seconds"))
     return Cost(*least_squares(np.full(len(rows), messages), nbytes, times))
 
@@ -119,9 +123,11 @@ def rows_of(measured: Sequence[Lines], method: str) -> list[Row]:
 def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, need_link: bool = True) -> FittedCluster:
     """Fit a cluster with `per_node` learners per node.
 
-    link: the name of the measurement between two nodes (exchange-two-hosts-LINK); None: the one between real hosts.
-    need_link: if False, emulated hosts are accepted too, and `NO_LINK` is used without a measurement. Raises UserError
-    if no exchange was measured on one node, or none over the requested link.
+    Raises UserError if no exchange was measured on one node, or none over the requested link.
+
+    Args:
+        link: The name of the measurement between two nodes (exchange-two-hosts-LINK); None: the one between real hosts.
+        need_link: If False, emulated hosts are accepted too, and `NO_LINK` is used without a measurement.
     """
     exchanges = [lines for lines in measured if lines.about.get("bench") == "exchange"]
     local = [lines for lines in exchanges if not lines.between_nodes]

@@ -59,8 +59,9 @@ def matching_bound(sigma: float) -> float:
 class Times:
     """Seconds of the parts of a step.
 
-    transfer: from the time at which both partners have published until the weights have arrived; mix: averaging, after
-    waiting and computing.
+    Attributes:
+        transfer: From the time at which both partners have published until the weights have arrived.
+        mix: Averaging, after waiting and computing.
     """
 
     compute: float
@@ -99,7 +100,8 @@ def ends_of_steps(
 ) -> Iterator[np.ndarray]:
     """Yield the times [n] at which the learners end step 0, 1, 2, ... of DPSGD. All start at time 0.
 
-    computing: for every step the learners' computation times [n], in units of `times.compute`.
+    Args:
+        computing: For every step the learners' computation times [n], in units of `times.compute`.
     """
     # Where sums are sent, groups of learners are matched: nodes, or one group of all. (`complete` is modeled for less
     # than a million weights, or between nodes. Larger models on one node wait as `hierarchical` does.)
@@ -128,7 +130,9 @@ def mean_step(
 ) -> float:
     """Return DPSGD's mean seconds per step with jitter sigma, over the second half of `steps` simulated steps.
 
-    per_node: default: all learners on one node. steps: by default more for fewer learners, as their mean varies more.
+    Args:
+        per_node: Default: all learners on one node.
+        steps: By default more for fewer learners, as their mean varies more.
     """
     steps = steps or max(MIN_STEPS, MIN_LEARNER_STEPS // n)
     rng = np.random.default_rng((0, n))

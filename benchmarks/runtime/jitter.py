@@ -55,7 +55,11 @@ def main() -> None:
 
 
 def measure(algo: str, name: str, seconds: np.ndarray, learners: Learners) -> float:
-    """Return the mean step of all learners. seconds: this learner's computation times, [steps]. Collective."""
+    """Return the mean step of all learners. Collective.
+
+    Args:
+        seconds: This learner's computation times, [steps].
+    """
     model = torch.nn.Linear(8, 8)
     settings = algorithms.Settings(topology.create(name, learners.size, node_of=learners.node_of))
     algorithm = algorithms.find(algo)(torch.optim.SGD(model.parameters(), lr=1e-3), model, learners, settings)

@@ -37,8 +37,10 @@ def missing(name: str, n: int, per_node: int) -> str | None:
 def contraction(name: str, n: int, per_node: int = 1) -> float:
     """Return the second largest eigenvalue of E[T'T]; 0 for one learner.
 
-    per_node: learners per node, for `hierarchical`. Raises ValueError for an unknown topology, and for more than
-    `EXACT_UP_TO` learners without a closed form.
+    Raises ValueError for an unknown topology, and for more than `EXACT_UP_TO` learners without a closed form.
+
+    Args:
+        per_node: Learners per node, for `hierarchical`.
     """
     eigenvalues = _eigenvalues(name, n, per_node)
     if eigenvalues is not None:

@@ -29,7 +29,10 @@ class NodeCost:
     """The cost of work that all learners of a node do at the same time, if each has its own core.
 
     With r learners per core the time per byte is r times as long, and the start-up time r^exponent times: a learner
-    that waits for others also waits for a core. shape: of an all-reduce, whose `cost` is per message and byte.
+    that waits for others also waits for a core.
+
+    Attributes:
+        shape: The shape of an all-reduce, whose `cost` is per message and byte.
     """
 
     cost: Cost
@@ -48,15 +51,16 @@ class NodeCost:
 class Cluster:
     """A cluster of equal nodes.
 
-    per_node, cores: learners per node, and the cores (or GPUs) they compute on.
-    mixing: an exchange with one partner inside a node, with averaging; `mix_seconds` has the other topologies.
-    node_all_reduce: an all-reduce inside a node.
-    link: from a node to the others, in both directions at once, as this library's exchange uses it.
-    link_all_reduce: the same link as an all-reduce uses it.
-    negotiation_seconds: before an all-reduce begins, in which Horovod negotiates which gradients are ready.
-    cpu_seconds_per_byte: computation lost for each byte that a learner sends to another node, or receives from one.
-    background: factor by which Horovod's thread slows down computation.
-    overlap: share of an all-reduce that the backward pass can hide.
+    Attributes:
+        per_node, cores: Learners per node, and the cores (or GPUs) they compute on.
+        mixing: An exchange with one partner inside a node, with averaging; `mix_seconds` has the other topologies.
+        node_all_reduce: An all-reduce inside a node.
+        link: From a node to the others, in both directions at once, as this library's exchange uses it.
+        link_all_reduce: The same link as an all-reduce uses it.
+        negotiation_seconds: Before an all-reduce begins, in which Horovod negotiates which gradients are ready.
+        cpu_seconds_per_byte: Computation lost for each byte that a learner sends to another node, or receives from one.
+        background: Factor by which Horovod's thread slows down computation.
+        overlap: Share of an all-reduce that the backward pass can hide.
     """
 
     per_node: int
@@ -135,7 +139,9 @@ OTHER_METHODS = tuple(method for name in TOPOLOGIES if (method := Method("dpsgd"
 def step_seconds(cluster: Cluster, method: Method, compute: float, nbytes: float, n: int, jitter: float = 0.0) -> float:
     """Return the mean seconds per step of n learners.
 
-    compute: seconds of a step without communication and jitter; jitter: mean random delay, in units of `compute`.
+    Args:
+        compute: Seconds of a step without communication and jitter.
+        jitter: Mean random delay, in units of `compute`.
     """
     if n == 1:
         return compute * (1 + jitter)

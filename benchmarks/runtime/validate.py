@@ -30,7 +30,9 @@ METHOD_OF = {
 class ComparedTime:
     """A measurement in seconds, and its predictions.
 
-    group: measurements whose errors are summarized together; basis: what the fitted prediction is based on.
+    Attributes:
+        group: Measurements whose errors are summarized together.
+        basis: What the fitted prediction is based on.
     """
 
     file: str

@@ -48,17 +48,18 @@ def measure(
 ) -> Numbers:
     """Measure all quantities above at this step, between begin_step and end_step. Collective.
 
-    loss: returns the model's mean loss on a batch.
-    parts: this learner's batch of this step, in the equal parts of gradient accumulation.
-    train_shard: this learner's share of the training set, in batches.
-    lr: alpha.
-    sampled: the shares together are only a random sample of the training set. Quantities that depend on g are then
-        estimates, with 95 % confidence intervals NAME_low and NAME_high. The intervals cover the choice of the sample,
-        not that of the step's batch. A share should have `groups_per_learner` batches of equal size.
-    hessian: also measure both approximations of Delta(2). This takes n Hessian-vector products on every share, which is
-        read n + 1 times.
-
     Weights, p.grad and the random state do not change. Dropout has the same masks at w_j, at w_a and in the step.
+
+    Args:
+        loss: Returns the model's mean loss on a batch.
+        parts: This learner's batch of this step, in the equal parts of gradient accumulation.
+        train_shard: This learner's share of the training set, in batches.
+        lr: The learning rate, alpha.
+        sampled: The shares together are only a random sample of the training set. Quantities that depend on g are then
+            estimates, with 95 % confidence intervals NAME_low and NAME_high. The intervals cover the choice of the
+            sample, not that of the step's batch. A share should have `groups_per_learner` batches of equal size.
+        hessian: Also measure both approximations of Delta(2). This takes n Hessian-vector products on every share,
+            which is read n + 1 times.
     """
     learners = algorithm.learners
     parameters = algorithm.parameters
@@ -104,9 +105,10 @@ def measure(
 def noise(g_a: Tensor, g: Tensor, lr: float, square: float | None = None) -> tuple[float, float]:
     """Return the effective learning rate alpha_e and the noise strength Delta (eq. 4), from flat gradients [numel].
 
-    square: an estimate of |g|^2, if g is the gradient of a sample (see `intervals.Mean`).
-
     Both are NaN if |g|^2 is not positive: the projection on g is undefined, or the sample is too small to estimate it.
+
+    Args:
+        square: An estimate of |g|^2, if g is the gradient of a sample (see `intervals.Mean`).
     """
     g_square = float(g @ g)
     square = g_square if square is None else square
@@ -142,7 +144,11 @@ def _estimated(mean: SampleMean, quantities: Callable[[Mean], Numbers]) -> Numbe
 
 
 def _with_intervals(numbers: Numbers, groups: list[Numbers], learners: Learners) -> Numbers:
-    """Add NAME_low and NAME_high. groups: the same numbers without each of this learner's groups. Collective."""
+    """Add NAME_low and NAME_high. Collective.
+
+    Args:
+        groups: The same numbers without each of this learner's groups.
+    """
     return numbers | jackknife(numbers, list(chain.from_iterable(learners.gather(groups))))
 
 
@@ -165,7 +171,11 @@ def _loss_and_gradient(
 def _equation_5(
     algorithm: Algorithm, loss: Loss, train_shard: Iterable[Batch], own_deviation: Tensor, lr: float, sampled: bool
 ) -> Numbers:
-    """Return the right side of eq. 5. The model must be at w_a. own_deviation: w_j - w_a of this learner j."""
+    """Return the right side of eq. 5. The model must be at w_a.
+
+    Args:
+        own_deviation: w_j - w_a of this learner j.
+    """
     learners = algorithm.learners
     parameters = algorithm.parameters
     first, *more = islice(train_shard, 2)

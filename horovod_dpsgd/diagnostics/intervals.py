@@ -26,7 +26,9 @@ CONFIDENCE = 0.95
 class Mean(NamedTuple):
     """A mean vector [numel] and its squared norm.
 
-    square: for a sample, an unbiased estimate of the squared norm of the whole training set's mean. It may be negative.
+    Attributes:
+        square: For a sample, an unbiased estimate of the squared norm of the whole training set's mean. It may be
+            negative.
     """
 
     vector: Tensor
@@ -36,8 +38,9 @@ class Mean(NamedTuple):
 class SampleMean:
     """The mean of a vector [numel] over the samples of all learners, in float64, and the means without one group.
 
-    sampled: the samples are only a part of the training set. Each learner then adds vectors to its groups in turn, and
-    keeps a sum for each group. Otherwise there is one sum, and no group to leave out.
+    Args:
+        sampled: The samples are only a part of the training set. Each learner then adds vectors to its groups in turn,
+            and keeps a sum for each group. Otherwise there is one sum, and no group to leave out.
     """
 
     def __init__(self, learners: Learners, numel: int, device: torch.device, sampled: bool) -> None:
@@ -85,8 +88,11 @@ def groups_per_learner(learners: int) -> int:
 def jackknife(whole: Mapping[str, float], without: Sequence[Mapping[str, float]]) -> dict[str, float]:
     """Return the 95 % confidence interval of each quantity, as NAME_low and NAME_high.
 
-    whole: their values on all samples; without: their values without each of the groups, whose sizes should be similar.
     With less than two groups the intervals are NaN.
+
+    Args:
+        whole: Their values on all samples.
+        without: Their values without each of the groups, whose sizes should be similar.
     """
     freedom = len(without) - 1
     intervals: dict[str, float] = {}

@@ -50,7 +50,11 @@ STOPPING = {signal.SIGTERM: signal.SIGTERM, signal.SIGINT: signal.SIGTERM, signa
 
 
 class Slot:
-    """One learner on this host, and its replacements. restart_at: when the next one starts, while there is none."""
+    """One learner on this host, and its replacements.
+
+    Attributes:
+        restart_at: When the next one starts, while there is none.
+    """
 
     def __init__(self, start: Callable[[bool], LearnerProcesses], needs_store: bool) -> None:
         self._start = start
@@ -106,7 +110,13 @@ def main() -> int:
 
 
 def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.Namespace) -> int:
-    """Replace learners until the job has ended, or none is left. received: signals. Returns the exit status."""
+    """Replace learners until the job has ended, or none is left.
+
+    Returns the exit status.
+
+    Args:
+        received: The signals that this process gets.
+    """
     failure = 0
     has_finished = False
     is_done = False

@@ -48,9 +48,12 @@ SHELL_VARIABLES = re.compile(r"_|PWD|SHLVL|SHELL|TERM|MAIL|PS1|LS_COLORS|LANG|LC
 class LaunchRequest(NamedTuple):
     """Tells an agent which launcher to attach to, and how to start it if it is not running.
 
-    addresses: those of all hosts. position: this host's index among them. port: that of the rendezvous.
-    offset: the bytes of the log that have been shown already.
-    named: the variables of -x, which replace a host's own values without a message.
+    Attributes:
+        addresses: The addresses of all hosts.
+        position: This host's index among them.
+        port: The port of the rendezvous.
+        offset: The bytes of the log that have been shown already.
+        named: The variables of -x, which replace a host's own values without a message.
     """
 
     job: str

@@ -23,9 +23,13 @@ SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1, signal.SIGUSR2)
 class LearnerProcesses:
     """Starts a learner, whose process group can be reached only from this host.
 
-    ranks: the environment of each. records: the launcher's file, in which this learner gets a `record`.
-    needs_store: whether to start the store at once. It loads PyTorch, so otherwise it starts when a rank connects.
-    status, pid: those of the process that failed first; else 0, and the ID of rank 0.
+    Args:
+        ranks: The environment variables of each rank.
+        records: The launcher's file, in which this learner gets a `record`.
+        needs_store: Whether to start the store at once. It loads PyTorch, so otherwise it starts when a rank connects.
+
+    Attributes:
+        status, pid: Those of the process that failed first; else 0, and the ID of rank 0.
     """
 
     def __init__(self, command: list[str], ranks: list[dict[str, str]], records: str, needs_store: bool) -> None:

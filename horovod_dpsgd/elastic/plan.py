@@ -98,7 +98,11 @@ def create_job(args: argparse.Namespace, port: int) -> str:
 
 
 def _forwarded_variables(named: list[str]) -> dict[str, str]:
-    """Return the environment variables for all hosts. named: NAME or NAME=VALUE."""
+    """Return the environment variables for all hosts.
+
+    Args:
+        named: The values of -x, each NAME or NAME=VALUE.
+    """
     variables = {name: value for name, value in os.environ.items() if not NOT_FORWARDED.fullmatch(name)}
     variables["PYTHONPATH"] = launching.environment().get("PYTHONPATH", "")
     for name, has_value, value in (word.partition("=") for word in named):

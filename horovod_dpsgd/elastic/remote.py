@@ -33,9 +33,12 @@ REFUSAL_GRACE = 10.0  # seconds from one host's refusal to the stop, in which th
 class Host:
     """Keeps the connection to one host's agent, and prints that host's output.
 
-    is_attached: whether the agent of the latest connection has answered. was_reached: whether any has.
-    has_begun: whether one of its learners has trained.
-    problem: why the host is lost, or None. retry_at: when to connect next, while there is no connection.
+    Attributes:
+        is_attached: Whether the agent of the latest connection has answered.
+        was_reached: Whether any has.
+        has_begun: Whether one of its learners has trained.
+        problem: Why the host is lost, or None.
+        retry_at: When to connect next, while there is no connection.
     """
 
     def __init__(self, name: str, learners: int, command: list[str], request: list[Any]) -> None:
@@ -51,7 +54,11 @@ class Host:
         self._offset = 0
 
     def connect(self, variables: dict[str, str] | None) -> None:
-        """Start an agent. variables: for a new launcher; None if none may be started."""
+        """Start an agent.
+
+        Args:
+            variables: The environment for a new launcher, or None if none may be started.
+        """
         self._errors = memory_files.create("ssh")
         self._rest = b""
         self.is_attached = False
@@ -139,7 +146,8 @@ class Host:
 class RemoteJob:
     """Supervises the hosts of a job from `plan.create_job`, until it has ended or is stopped.
 
-    is_new: whether this process has created the job. Others may supervise it at the same time, by `--attach`.
+    Args:
+        is_new: Whether this process has created the job. Others may supervise it at the same time, by `--attach`.
     """
 
     def __init__(self, name: str, is_new: bool = False) -> None:
@@ -166,7 +174,11 @@ class RemoteJob:
         return bool(self._stopped_by) or 0 in self._statuses or self._variables is None
 
     def supervise(self, received: list[signal.Signals]) -> int:
-        """Return the job's exit status. received: the signals that this process gets."""
+        """Return the job's exit status.
+
+        Args:
+            received: The signals that this process gets.
+        """
         while self._hosts:
             while received:
                 number = received.pop(0)

@@ -29,7 +29,12 @@ REFUSALS = re.compile(
 
 
 class Route(NamedTuple):
-    """The way to a host. shell: runs the line that is appended to it there. address: may come from ~/.ssh/config."""
+    """The way to a host.
+
+    Attributes:
+        shell: The command that runs a line on the host, if that line is appended to it.
+        address: The host's address, which may come from ~/.ssh/config.
+    """
 
     shell: list[str]
     address: str

@@ -28,11 +28,13 @@ PHRASES = {  # by --over: the setting, a harder one, and its limit
 class Findings:
     """What the runs have shown, for the advice.
 
-    limits: whether DPSGD's stability limit is higher (`search.helps`). learns: whether any run has learned something.
-    trains: whether SSGD and DPSGD train at the script's own setting.
-    loss: DPSGD's change of the loss there, as a fraction of it; 0 within the noise.
-    speed: DPSGD's steps per second, divided by SSGD's; 1 unless all runs agree which is faster, and None if the
-        runs do not compare speeds fairly.
+    Attributes:
+        limits: Whether DPSGD's stability limit is higher (`search.helps`).
+        learns: Whether any run has learned something.
+        trains: Whether SSGD and DPSGD train at the script's own setting.
+        loss: DPSGD's change of the loss there, as a fraction of it; 0 within the noise.
+        speed: DPSGD's steps per second, divided by SSGD's; 1 unless all runs agree which is faster, and None if the
+            runs do not compare speeds fairly.
     """
 
     limits: str

@@ -30,7 +30,9 @@ BANNER = re.compile(r"torch/distributed/elastic/multiprocessing/api\.py:\d+\]") 
 class SearchOptions:
     """The arguments of the command line.
 
-    launcher: the command before the script, or before `python`. steps: per run (None: chosen automatically).
+    Attributes:
+        launcher: The command before the script, or before `python`.
+        steps: The steps of each run, or None to choose them automatically.
     """
 
     script: str
@@ -132,7 +134,11 @@ class ShortRuns(ABC):
 
 
 def run(command: list[str], log: Path, variables: Mapping[str, str]) -> int:
-    """Run a command until it ends; return its status. variables: for its environment."""
+    """Run a command until it ends; return its status.
+
+    Args:
+        variables: Additions to the command's environment.
+    """
     with log.open("w") as output:
         env = environment() | dict(variables)
         job = start(command, env=env, stdin=subprocess.DEVNULL, stdout=output, stderr=output)

@@ -39,8 +39,11 @@ LEARNED = 0.5  # the fraction of what the best rung's median run has learned
 class Outcome:
     """What a run has shown.
 
-    losses: the training losses, as means over the learners. has_learned: whether rule 1 holds.
-    step_seconds: None if the run was not timed. gave_up: the last line of a script that stopped too early.
+    Attributes:
+        losses: The training losses, as means over the learners.
+        has_learned: Whether rule 1 holds.
+        step_seconds: None if the run was not timed.
+        gave_up: The last line of a script that stopped too early.
     """
 
     losses: Sequence[float]
@@ -70,7 +73,11 @@ def of_script(logged: Sequence[float | None], step_seconds: float | None = None,
 
 
 def is_stable(run: Outcome, rung: int, *others: Mapping[int, Mapping[int, Outcome]]) -> bool:
-    """Return whether a run fulfils both rules. others: for each algorithm that counts, its runs by rung and seed."""
+    """Return whether a run fulfils both rules.
+
+    Args:
+        others: For each algorithm that counts, its runs by rung and seed.
+    """
     easier = [runs.values() for by_rung in others for at, runs in by_rung.items() if at <= rung]
     best = min((median(other.end_loss for other in runs) for runs in easier), default=run.end_loss)
     return run.has_learned and run.chance_loss - run.end_loss >= LEARNED * (run.chance_loss - best)

@@ -38,10 +38,11 @@ class Baseline:
 def ladder(over: str, base: Baseline, steps: int, factor: float, rungs: int) -> dict[int, Rung]:
     """Return the rungs by number: up to `rungs` on each side of 0, each `factor` times harder than the one before.
 
-    over: "lr", "batch" (the rate grows with the batch, Goyal et al. 2017, Section 2.1) or "warmup".
-
     The ladder ends early if a batch would exceed the training set, or have fewer than two samples per learner
     (BatchNorm), if there is no warm-up left, and if the warm-up would exceed 2/3 of `steps`.
+
+    Args:
+        over: "lr", "batch" (the rate grows with the batch, Goyal et al. 2017, Section 2.1) or "warmup".
     """
     by_number = {0: _rung(over, base, 1, steps)}
     for side in (1, -1):

@@ -17,9 +17,12 @@ Judge = Callable[[int, int], bool]  # (rung, seed) -> whether this run is stable
 class Boundary:
     """The rungs between which stability ends.
 
-    stable: the hardest rung with all seeds stable, below every rung at which a run failed; None if there is none.
-    fails: the easiest rung with all seeds failing, above every rung at which a run was stable; None if there is none.
     All rungs between the two were tried. At these, seeds disagree or results are out of order.
+
+    Attributes:
+        stable: The hardest rung with all seeds stable, below every rung at which a run failed; None if there is none.
+        fails: The easiest rung with all seeds failing, above every rung at which a run was stable; None if there is
+            none.
     """
 
     stable: int | None
@@ -29,7 +32,9 @@ class Boundary:
 class Search:
     """Finds the limits of both algorithms.
 
-    boundaries: the limits, by algorithm. seen: the outcomes, by algorithm, rung and seed.
+    Attributes:
+        boundaries: The limits, by algorithm.
+        seen: The outcomes, by algorithm, rung and seed.
     """
 
     def __init__(self, runs: ShortRuns) -> None:

@@ -20,11 +20,16 @@ NO_STEP = f"no optimizer has trained a model under DistributedDataParallel. {ADD
 class TrialSpec:
     """The run that `headroom` wants.
 
-    steps: after which the script ends. scale: of all learning rates. seed: changes the order of the data, unless 0.
-    folder: for the learners' reports. is_uneven: whether learners may call `join()` in these steps.
-    search_began: a timestamp; older files belong to the user.
-    on_import: the function to call when the package is imported, for a trial that `runner` does not start.
-    rescales: whether to pass rescale_updates=True, unless the script has chosen or its optimizer does not support it.
+    Attributes:
+        steps: The steps after which the script ends.
+        scale: The factor on all learning rates.
+        seed: Changes the order of the data, unless 0.
+        folder: Where the learners write their reports.
+        is_uneven: Whether learners may call `join()` in these steps.
+        search_began: A timestamp; older files belong to the user.
+        on_import: The function to call when the package is imported, for a trial that `runner` does not start.
+        rescales: Whether to pass rescale_updates=True, unless the script has chosen or its optimizer does not support
+            it.
     """
 
     script: str

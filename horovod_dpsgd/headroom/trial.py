@@ -47,7 +47,11 @@ class TrialAborted(BaseException):
 
 
 def run(namespace: dict[str, Any]) -> None:
-    """Run the script of the spec as a trial. namespace: of the main module."""
+    """Run the script of the spec as a trial.
+
+    Args:
+        namespace: The globals of the main module.
+    """
     if sys.argv[-1].startswith(f"{TRIAL}="):
         os.environ[TRIAL] = sys.argv.pop().partition("=")[2]
     spec = TrialSpec(**json.loads(os.environ[TRIAL]))

@@ -83,8 +83,11 @@ def _are_equal(*files: Path) -> bool:
 class Journal:
     """Records the files that this learner's process changes from now on.
 
-    refuse: ends the trial, before it changes a file of the user's that `headroom` could not put back.
-    removes_new: whether new files are removed again. Those from before training are downloads and caches, and stay.
+    Args:
+        refuse: Ends the trial, before it changes a file of the user's that `headroom` could not put back.
+
+    Attributes:
+        removes_new: Whether new files are removed again. Those from before training are downloads and caches, and stay.
     """
 
     def __init__(self, spec: TrialSpec, refuse: Callable[[str], NoReturn]) -> None:

@@ -21,7 +21,8 @@ class Mean:
 
     Turning the mean on is collective: every learner must do it equally often.
 
-    followers: further modules to switch, such as moving averages of the weights.
+    Attributes:
+        followers: Further modules to switch, such as moving averages of the weights.
     """
 
     def __init__(self) -> None:
@@ -31,7 +32,11 @@ class Mean:
         self._keeps_changes = self.is_pinned = self.is_left_out = False
 
     def turn_on(self, keep_changes: bool = False) -> None:
-        """keep_changes: do not undo what is changed in the models until `turn_off`. For the framework's hooks."""
+        """Switch the models to the mean. Collective.
+
+        Args:
+            keep_changes: Do not undo what is changed in the models until `turn_off`. For the framework's hooks.
+        """
         if self._contexts is None:
             stack = ExitStack()
             block = self._averaged()
@@ -88,7 +93,11 @@ class Mean:
         return any(optimizer._run.local_checkpoints for optimizer in self.optimizers)
 
     def saving(self, is_local: bool) -> AbstractContextManager[None]:
-        """The block writes a framework's checkpoint. is_local: of this learner's own weights, without any mean."""
+        """Return a context for writing a framework's checkpoint.
+
+        Args:
+            is_local: Whether it holds this learner's own weights, without any mean.
+        """
         if not self.optimizers:
             return nullcontext()
         return self._left_out() if is_local else self.optimizers[0]._run.saving_mean()

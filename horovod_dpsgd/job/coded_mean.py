@@ -41,9 +41,12 @@ def segment_length(numel: int) -> int:
 
 
 class CodedMean:
-    """Averages weights over any transport. rank: this learner.
+    """Averages weights over any transport.
 
-    members: all learners that get the mean. counted: those whose weights are part of it.
+    Args:
+        rank: This learner's rank.
+        members: All learners that get the mean.
+        counted: Those whose weights are part of it.
     """
 
     def __init__(self, rank: int, members: Sequence[int], counted: Sequence[int], all_to_all: AllToAll) -> None:
@@ -54,7 +57,11 @@ class CodedMean:
         self._others = [k for k in members if k != rank]
 
     def average_(self, flat: Tensor, sizes: Sequence[int], segment: range) -> None:
-        """Overwrite a segment of `flat` [n], in host memory, with its mean. sizes: of the tensors in it. Collective."""
+        """Overwrite a segment of `flat` [n], in host memory, with its mean. Collective.
+
+        Args:
+            sizes: The sizes of the tensors in `flat`.
+        """
         ends = list(accumulate(sizes))
         count = len(self._counted)
 
@@ -113,7 +120,9 @@ class CodedMean:
     def _fetch(self, requests: Requests, similar: Chunks, offered: Chunks) -> Iterator[tuple[int, int, Tensor]]:
         """Yield each answer's sender, chunk and values, and answer the others' requests, until nobody has any left.
 
-        similar: what each learner's answers are decoded against. offered: what each learner's requests refer to.
+        Args:
+            similar: What each learner's answers are decoded against.
+            offered: What each learner's requests refer to.
         """
         while True:
             is_done = not any(requests.values())

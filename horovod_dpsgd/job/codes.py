@@ -35,7 +35,12 @@ HUGE = 1e9  # and beyond: attention masks, and q that would overflow
 
 
 class Request(NamedTuple):
-    """How to code a chunk. grid: h, or 0 for exact values. blocks: their indices, or None for all."""
+    """How to code a chunk.
+
+    Attributes:
+        grid: h, or 0 for exact values.
+        blocks: The indices of the blocks, or None for all.
+    """
 
     grid: float
     bits: int

@@ -38,10 +38,11 @@ _node_groups: dict[Group, tuple[Learners, Learners]] = {}  # the ranks of this n
 class Learners(Placement):
     """The ranks of one job, as seen by one of them. Each is a learner, unless several ranks form one.
 
-    group: their connection. Its messages cannot be confused with Horovod's or the user's.
-    whereabouts: tells the others which call this learner waits in, for stall messages.
-    stall_timeout: seconds after which waiting for another learner raises StallError (0: never).
-    while_waiting: called repeatedly while this learner waits for others for longer than SHORT_WAIT.
+    Attributes:
+        group: Their connection. Its messages cannot be confused with Horovod's or the user's.
+        whereabouts: Tells the others which call this learner waits in, for stall messages.
+        stall_timeout: Seconds after which waiting for another learner raises StallError (0: never).
+        while_waiting: Called repeatedly while this learner waits for others for longer than SHORT_WAIT.
     """
 
     group: Group
@@ -97,7 +98,11 @@ class Learners(Placement):
         return [thing]
 
     def mailbox(self, tag: str, fields: dict[str, Any]) -> Mailbox:
-        """Return a new mailbox for dictionaries. Collective. fields: their keys and types, for untrusted links."""
+        """Return a new mailbox for dictionaries. Collective.
+
+        Args:
+            fields: Their keys and types, for untrusted links.
+        """
         return self.group.mailbox()
 
     def patient(self) -> Learners:
@@ -204,7 +209,9 @@ class Learners(Placement):
     ) -> torch.Tensor:
         """Return the mean over learners of all elements of a model's `tensors`, as one vector in host memory.
 
-        dtype: of sums. is_coded: whether it travels as codes (see `coded_mean`).
+        Args:
+            dtype: The type in which sums are computed.
+            is_coded: Whether it travels as codes (see `coded_mean`).
         """
         flat = torch.cat([t.reshape(-1).to("cpu", dtype) for t in tensors])
         if not is_coded:

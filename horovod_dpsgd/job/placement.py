@@ -8,8 +8,9 @@ from dataclasses import dataclass
 class Placement:
     """The learners of one job, as seen by one of them.
 
-    node_of: the node of each learner, by rank. Learners of one node can read each other's memory in place.
-    hosts: the host name of each learner, by rank.
+    Attributes:
+        node_of: The node of each learner, by rank. Learners of one node can read each other's memory in place.
+        hosts: The host name of each learner, by rank.
     """
 
     _rank: int
@@ -55,7 +56,10 @@ class Placement:
     def ring_all_reduce_bytes(self, nbytes: int, between_nodes: bool = False) -> int:
         """Return what a learner sends in a ring all-reduce of `nbytes`: 2 (n-1)/n of them, all to the next learner.
 
-        MPI may use another algorithm. between_nodes: return 0 if the next learner is on the same node.
+        MPI may use another algorithm.
+
+        Args:
+            between_nodes: Return 0 if the next learner is on the same node.
         """
         if between_nodes and self.shares_memory_with((self.rank + 1) % self.size):
             return 0

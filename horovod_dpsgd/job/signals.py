@@ -56,8 +56,11 @@ ENDING = {signal.SIGTERM, signal.SIGINT}
 class Requests:
     """This learner's requests since `take` was last called.
 
-    save_seconds: ask for a checkpoint after this long without one (0: never). by_signal: the signal that asked for
-    the end.
+    Args:
+        save_seconds: Ask for a checkpoint after this long without one (0: never).
+
+    Attributes:
+        by_signal: The signal that asked for the end.
     """
 
     def __init__(self, save_seconds: float = 0.0) -> None:
@@ -135,9 +138,10 @@ class DeferredSignals(Requests):
 
     A second SIGTERM does not cut the save short, because a scheduler and a launcher may both send one.
 
-    wants_save: whether a signal, or the library itself, asks for a checkpoint.
-    seen: the received signals for which a save has begun.
-    handler_exit: the exception by which a handler of the script has exited.
+    Attributes:
+        wants_save: Whether a signal, or the library itself, asks for a checkpoint.
+        seen: The received signals for which a save has begun.
+        handler_exit: The exception by which a handler of the script has exited.
     """
 
     def __init__(self) -> None:
@@ -169,7 +173,11 @@ class DeferredSignals(Requests):
         return max(self.received - {signal.SIGUSR1}, default=0)
 
     def deliver(self, must_end: bool = False) -> None:
-        """Call it after a save. must_end: whether another learner of a fixed group was told to end."""
+        """Call it after a save.
+
+        Args:
+            must_end: Whether another learner of a fixed group was told to end.
+        """
         self.wants_save = False
         self._asked = Asked.NOTHING
         received, self.received, self.seen = self.received, set(), set()

@@ -60,7 +60,8 @@ def wait_until(
     is the message of the `StallError` raised after `stall_timeout` seconds (0: wait forever). To wait for other
     learners, use `Learners.wait_for`: its messages also say which call each learner is in.
 
-    busy_at: returns the `time.perf_counter()` from which the timeout counts, if that is later than the start.
+    Args:
+        busy_at: Returns the `time.perf_counter()` from which the timeout counts, if that is later than the start.
     """
     if done():  # the usual case, in every step
         return

@@ -28,7 +28,11 @@ HOW_TO_SKIP = (
 
 
 class Skip(NamedTuple):
-    """A step at which a rank did not call `step()`. is_seen: False if only the number of its passes suggests that."""
+    """A step at which a rank did not call `step()`.
+
+    Attributes:
+        is_seen: False if only the number of its passes suggests that.
+    """
 
     is_seen: bool
     step: int
@@ -43,9 +47,10 @@ class Skip(NamedTuple):
 class Script(NamedTuple):
     """What the optimizers of a process know about its script.
 
-    collectives: the calls that it has begun in the default process group.
-    spare_steps: how many further steps the others can finish without it.
-    left_out: the current step, if the script has gone on without it. That is a skip only if another has taken it.
+    Attributes:
+        collectives: The calls that it has begun in the default process group.
+        spare_steps: How many further steps the others can finish without it.
+        left_out: The current step, if the script has gone on without it. That is a skip only if another has taken it.
     """
 
     collectives: int = 0
@@ -66,10 +71,15 @@ class Record(NamedTuple):
 class Whereabouts:
     """Where the learners are, as far as this one knows.
 
-    mailbox: of this learner, used only for this. hosts: of all learners, by rank.
-    collectives, steps: the collective calls, and the steps of a script's optimizers, that this learner has begun.
-    of_job: the whereabouts of all processes, where these learners are only some of them.
-    inspect_script: any thread may call it. noted_skip: this process's last. Both are used only on `of_job`.
+    Args:
+        mailbox: A mailbox of this learner that nothing else uses.
+        hosts: The hosts of all learners, by rank.
+
+    Attributes:
+        collectives, steps: The collective calls, and the steps of a script's optimizers, that this learner has begun.
+        of_job: The whereabouts of all processes, where these learners are only some of them.
+        inspect_script: Returns what is known about the script. Any thread may call it.
+        noted_skip: This process's last skip. It and `inspect_script` are used only on `of_job`.
     """
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
@@ -196,7 +206,11 @@ class Whereabouts:
         self._tell_record()
 
     def with_skips(self, problem: str, records: Sequence[Record] = ()) -> str:
-        """Add to a problem's description which ranks have skipped a step, if any. records: newer than those told."""
+        """Add to a problem's description which ranks have skipped a step, if any.
+
+        Args:
+            records: Records that are newer than those which the learners have told.
+        """
         self._mailbox.refresh()
         self._listen_in_job()
         skips = self._skips(records)[:NAMED_SKIPS]
@@ -279,7 +293,11 @@ class Whereabouts:
 
 
 def in_calls(calls: dict[int, str]) -> str:
-    """Return "learner 0 is in averaged(), learners 1 and 2 in step()". calls: by rank."""
+    """Return "learner 0 is in averaged(), learners 1 and 2 in step()".
+
+    Args:
+        calls: The call that each learner is in, by rank.
+    """
     (first, call), *others = _grouped(calls)
     parts = [f"{first} {'are' if first.startswith('learners') else 'is'} in {call}"]
     return ", ".join(parts + [f"{names} in {call}" for names, call in others])

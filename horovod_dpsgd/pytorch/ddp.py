@@ -63,8 +63,9 @@ class Unsynchronized(DistributedDataParallel):
 class InSubgroup(Unsynchronized):
     """DDP whose buckets are all-reduced in a subgroup, in the passes for which `may_reduce` allows it.
 
-    is_reducing: whether the next backward pass does that.
-    expects_mean: whether plain DDP would average in it. Not inside `no_sync()`, nor after a pass through `module`.
+    Attributes:
+        is_reducing: Whether the next backward pass does that.
+        expects_mean: Whether plain DDP would average in it. Not inside `no_sync()`, nor after a pass through `module`.
     """
 
     may_reduce: Callable[[], bool] | None = None

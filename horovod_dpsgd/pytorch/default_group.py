@@ -28,7 +28,11 @@ _WORLD = vars(type(distributed.group)).get("WORLD")
 
 
 def promise(make: Callable[[], None], rank: int, size: int) -> None:
-    """Act as if there were a default group until the script makes or destroys one. make: makes it, collectively."""
+    """Act as if there were a default group until the script makes or destroys one.
+
+    Args:
+        make: A collective function that makes the group.
+    """
     read, write = (private(_WORLD, name, "offer a default process group") for name in ("fget", "fset"))
     process = os.getpid()
     placeholder = SimpleNamespace(rank=lambda: rank, size=lambda: size)

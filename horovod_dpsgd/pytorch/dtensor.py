@@ -67,7 +67,8 @@ def count_ranks(value: Any) -> int:
 def sum_over_shards(values: Tensor, parameters: Sequence[Any], sizes: Sequence[int] | None = None) -> Tensor:
     """Add up what each rank has computed from its parts of the parameters. Collective if any of them is sharded.
 
-    values: [..., columns], with one column for each parameter, or with as many as `sizes` says.
+    Args:
+        values: [..., columns], with one column for each parameter, or with as many as `sizes` says.
     """
     meshes = [getattr(p, "device_mesh", None) for p in parameters]
     for mesh in dict.fromkeys(mesh for mesh in meshes if mesh is not None):

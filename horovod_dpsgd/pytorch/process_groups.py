@@ -29,7 +29,9 @@ def serve_store(listener: socket.socket) -> distributed.TCPStore:
 def backend(store: distributed.Store, rank: int, size: int, device: torch.device, peers: int = 0) -> Any:
     """Connect processes by gloo, or their GPUs by NCCL. Collective. `new_group` would need a default process group.
 
-    peers: how many others this rank will send to, if known. NCCL divides its channels among them, or else among all.
+    Args:
+        peers: How many others this rank will send to, if known. NCCL divides its channels among them, or else among
+            all.
     """
     if device.type != "cuda":
         return private(distributed, "ProcessGroupGloo", "connect learners")(store, rank, size, TIMEOUT)

@@ -55,7 +55,8 @@ def by_number(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict[i
 def load_unrounded(optimizer: torch.optim.Optimizer, state: dict[str, Any], inner: torch.optim.Optimizer) -> None:
     """Load a state dict whose tensors keep their types. PyTorch rounds float32 moments of 16-bit weights to 16 bits.
 
-    inner: the optimizer whose groups the step uses: `optimizer` itself, or the one that it loads the state into.
+    Args:
+        inner: The optimizer whose groups the step uses: `optimizer` itself, or the one that it loads the state into.
     """
     before = list(inner.param_groups)
     with getattr(torch.optim, "preserve_state_dtype_on_load", nullcontext)():

@@ -66,8 +66,9 @@ def text(path: Path) -> str:
 def folders(place: Path, file: str) -> list[Path]:
     """Return the folders in an archive that hold a file of this name.
 
-    place: the archive, the folder that it replaces, a folder in it, or a pattern such as DIR/*, which a shell does not
-    expand if DIR exists only as an archive.
+    Args:
+        place: The archive, the folder that it replaces, a folder in it, or a pattern such as DIR/*, which a shell does
+            not expand if DIR exists only as an archive.
     """
     for folder in (place, *place.parents):
         archive = opened(path_of(folder))

@@ -22,7 +22,11 @@ SHORT_NAMES = {"lr": "rate", "batch_size": "batch"}
 
 @dataclass(frozen=True)
 class Setting:
-    """Runs that differ only in the seed. condition: empty if all runs compared have the same one."""
+    """Runs that differ only in the seed.
+
+    Attributes:
+        condition: Empty if all runs compared have the same one.
+    """
 
     runs: Sequence[Run]
     method: str
@@ -38,7 +42,11 @@ class Setting:
 
 
 class Comparison:
-    """Runs that are compared: how they differ, and what they have in common. tasks: the runs of each task."""
+    """Runs that are compared: how they differ, and what they have in common.
+
+    Attributes:
+        tasks: The runs of each task.
+    """
 
     def __init__(self, runs: Sequence[Run]) -> None:
         self.runs = with_distinct_data(runs)
@@ -92,7 +100,11 @@ class Comparison:
         return ", ".join([run.label, *(_label(key, run.facts.get(key)) for key in more)])
 
     def condition(self, run: Run, known: Collection[str] = ()) -> str:
-        """Return the run's condition as text, such as "batch 512, rate 0.4". known: keys to leave out."""
+        """Return the run's condition as text, such as "batch 512, rate 0.4".
+
+        Args:
+            known: Keys to leave out.
+        """
         return ", ".join(_label(key, run.facts.get(key)) for key in self.condition_keys if key not in known)
 
     def values(self, runs: Iterable[Run], key: str) -> list[Any]:

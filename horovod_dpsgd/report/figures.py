@@ -44,14 +44,21 @@ Styles = Mapping[str, dict[str, Any]]
 
 
 def styles(methods: Mapping[str, Run]) -> Styles:
-    """Return a style for each name of an algorithm. methods: one run of each."""
+    """Return a style for each name of an algorithm.
+
+    Args:
+        methods: One run of each.
+    """
     return shades({name: _style_of(run) for name, run in methods.items()})
 
 
 def shades(names: Mapping[str, str]) -> Styles:
-    """Return a style for each name. names: the key in `STYLES` for each.
+    """Return a style for each name.
 
     Names with the same key, as SSGD* with several noises, get shades of that style, from dark to light.
+
+    Args:
+        names: The key in `STYLES` for each.
     """
     return {
         name: _shade(STYLES.get(style, {"color": "black", "linestyle": "-"}), at, len(variants))
@@ -81,7 +88,11 @@ def _shade(style: dict[str, Any], at: int, number: int) -> dict[str, Any]:
 
 @dataclass(frozen=True)
 class Panel:
-    """The curves of a metric for some settings. axis: the name of the y axis."""
+    """The curves of a metric for some settings.
+
+    Attributes:
+        axis: The name of the y axis.
+    """
 
     settings: Sequence[Setting]
     metric: str
@@ -107,9 +118,13 @@ def draw(
 ) -> None:
     """Draw a metric: for each setting a thick line for the median, and thin lines for its runs.
 
-    looks: styles by the settings' names. If runs diverged, the median is that of the others, and the title says so.
     The first step is left out: all learners have the same weights there, so that some metrics are 0, and a logarithmic
     axis would show little else.
+
+    If runs diverged, the median is that of the others, and the title says so.
+
+    Args:
+        looks: Styles by the settings' names.
     """
     diverged = []
     for setting in settings:
@@ -201,10 +216,15 @@ def _learning(settings: Sequence[Setting], title: str) -> list[Panel]:
 def by_condition(
     compared: Comparison, metric: str, name: str, over: str | None = None, by_time: bool = False
 ) -> tuple[Figure, list[str]]:
-    """Draw a metric with a panel for each condition, and a line for each algorithm. name: that of the y axis.
+    """Draw a metric with a panel for each condition, and a line for each algorithm.
 
-    over: a metric that is the same for all, as the rate; it is drawn gray. Algorithms whose values are all 0 are left
-    out, so that the axis can be logarithmic. Returns the figure and the names of these.
+    Returns the figure and the names of these.
+
+    Algorithms whose values are all 0 are left out, so that the axis can be logarithmic.
+
+    Args:
+        name: The name of the y axis.
+        over: A metric that is the same for all, as the rate; it is drawn gray.
     """
     looks = styles(compared.methods)
     logged = [setting for setting in compared.settings if len(median_curve(setting.runs, metric)[0])]
@@ -257,7 +277,11 @@ def named_lines(grid: Iterable[Axes]) -> dict[str, Any]:
 
 
 def legend_columns(names: Collection[str], width: float) -> int:
-    """Return how many columns a legend with these names can have. width: inches."""
+    """Return how many columns a legend with these names can have.
+
+    Args:
+        width: The available width, in inches.
+    """
     return max(1, min(len(names), int(width / (0.6 + 0.085 * max(map(len, names))))))
 
 
@@ -298,8 +322,11 @@ def panels(
 ) -> tuple[Figure, list[Axes]]:
     """Return a figure with `number` axes, in rows of at most `COLUMNS`.
 
-    each: the size of a panel if there are several. one: the size of a figure with a single panel. around: extra space
-    for labels. share: use the same y axis in all panels.
+    Args:
+        each: The size of a panel if there are several.
+        one: The size of a figure with a single panel.
+        around: Extra space for labels.
+        share: Use the same y axis in all panels.
     """
     columns = min(number, COLUMNS)
     rows = math.ceil(number / columns)

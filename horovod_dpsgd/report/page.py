@@ -30,7 +30,12 @@ STALENESS_SHOWN = 4  # columns: 0, 1, 2, 3, and 4 or more
 
 @dataclass(frozen=True)
 class Curve:
-    """A metric of `metrics.jsonl` that is drawn over steps. axis: name of the y axis; what: explanation, as HTML."""
+    """A metric of `metrics.jsonl` that is drawn over steps.
+
+    Attributes:
+        axis: Name of the y axis.
+        what: Explanation, as HTML.
+    """
 
     metric: str
     axis: str
@@ -86,10 +91,13 @@ DYNAMICS = (
 
 @dataclass(frozen=True)
 class Column:
-    """A column of the table of results. of: the number of a run.
+    """A column of the table of results.
 
-    can_diverge: whether a number that is not finite means a diverged run, which counts as worst. Otherwise the
-    number was not measured, and is left out. key: if set, only runs with this held-out measure count.
+    Attributes:
+        of: Returns this column's number for a run.
+        can_diverge: Whether a number that is not finite means a diverged run, which counts as worst. Otherwise the
+            number was not measured, and is left out.
+        key: If set, only runs with this held-out measure count.
     """
 
     heading: str
@@ -232,7 +240,8 @@ def _listed(things: Iterable[Any]) -> str:
 def _cell(values: Sequence[float], write: Callable[[float], str], falling: bool = False) -> dict[str, str]:
     """Return the median, and the range of the finite values if they differ. Values that are not finite count as worst.
 
-    falling: `write` turns larger values into smaller numbers, as errors into accuracies.
+    Args:
+        falling: `write` turns larger values into smaller numbers, as errors into accuracies.
     """
     summary = table.median_low_high(values)
     if summary is None:
@@ -263,7 +272,11 @@ def _drawn(compared: Comparison, curve: Curve) -> dict[str, Any]:
 
 
 def _figure(figure: Figure, metric: str, title: str, what: Markup, alt_text: str) -> dict[str, Any]:
-    """Close a figure, and return it for the template, with the content of its SVG. alt_text: for screen readers."""
+    """Close a figure, and return it for the template, with the content of its SVG.
+
+    Args:
+        alt_text: A description for screen readers.
+    """
     name = "figure-" + metric.replace("_", "-")
     file = io.StringIO()
     with figures.plt.rc_context({"svg.fonttype": "none", "svg.hashsalt": name, "savefig.bbox": "standard"}):

@@ -195,7 +195,11 @@ def _metrics(path: Path) -> list[dict[str, Any]]:
 
 
 def _parsed(text: str, place: str) -> dict[str, Any]:
-    """Return the JSON object in a text. place: where the text is from, for the UserError if it is none."""
+    """Return the JSON object in a text.
+
+    Args:
+        place: Where the text is from, for the UserError if it is none.
+    """
     try:
         content = json.loads(text)
     except json.JSONDecodeError as error:

@@ -24,7 +24,11 @@ COLUMNS: Columns = {
 
 
 def comparison(runs: Iterable[Run], extra: Columns | None = None) -> str:
-    """Return a table with one row for all runs that differ only in the seed. extra: more columns."""
+    """Return a table with one row for all runs that differ only in the seed.
+
+    Args:
+        extra: More columns.
+    """
     return _by_setting(runs, {**COLUMNS, **(extra or {})}, known=SHOWN)
 
 
@@ -73,8 +77,11 @@ def markdown(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 def median_and_range(values: Sequence[float], digits: int = 2, kind: Literal["f", "g"] = "f") -> str:
     """Return "2.71 (2.64 - 2.93)"; for one value the median alone, and "-" if no value is finite.
 
-    digits: decimals, or with kind "g" significant digits. A value that is not finite is from a diverged run and
-    counts as worst: if it is the median, the text is "diverged (2.64 - 2.93)".
+    A value that is not finite is from a diverged run and counts as worst: if it is the median, the text is "diverged
+    (2.64 - 2.93)".
+
+    Args:
+        digits: Decimals, or with kind "g" significant digits.
     """
     summary = median_low_high(values)
     if summary is None:

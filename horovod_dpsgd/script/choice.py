@@ -44,7 +44,11 @@ def choose_topology(chosen: str | topology.Topology, replica: Replica, seed: int
 
 
 def make_algorithm(replica: Replica, learners: Learners, settings: Settings, name: str) -> Adaptable:
-    """name: "ssgd", "dpsgd" or "adpsgd". Collective."""
+    """Create the algorithm of an optimizer.
+
+    Args:
+        name: "ssgd", "dpsgd" or "adpsgd".
+    """
     if name == "ssgd":
         return SSGD(replica.optimizer, replica.model, learners, settings, AfterBackward, replica)
     return (ADPSGD if name == "adpsgd" else DPSGD)(replica.optimizer, replica.model, learners, settings, replica)

@@ -22,8 +22,11 @@ Notify = Callable[[int], None]
 class Epochs:
     """Divides a run into epochs, for `DecentralizedOptimizer.epochs`.
 
-    steps: those of an epoch, or None for len(loader). step: returns the job's step.
-    reader: returns the loader's `Reader`, for epochs that are shorter than a pass. Without it each begins a new pass.
+    Args:
+        steps: The steps of an epoch, or None for len(loader).
+        step: Returns the job's step.
+        reader: Returns the loader's `Reader`, for epochs that are shorter than a pass. Without it each begins a new
+            pass.
     """
 
     def __init__(
@@ -60,8 +63,10 @@ class Epochs:
     ) -> Iterator[tuple[int, Iterator[Any]]]:
         """Yield what is left of `count` epochs.
 
-        stop_at: called with the step at which each epoch ends.
-        note_ends: called after an epoch's last batch with the number of epochs that ended. A straggler may skip some.
+        Args:
+            stop_at: Called with the step at which each epoch ends.
+            note_ends: Called after an epoch's last batch with the number of epochs that ended. A straggler may skip
+                some.
         """
         if self._is_one_pass and not self._progress.own_steps and 0 < self._position() < count * self._steps:
             log.warning("epochs() does not skip the batches of an iterator: seed or position it by steps_taken")

@@ -18,7 +18,11 @@ Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "We
 
 @contextmanager
 def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bool = False) -> Iterator[None]:
-    """See `DecentralizedOptimizer.averaged`. keeps_mean: whether the weights stay at their mean after the block."""
+    """See `DecentralizedOptimizer.averaged`.
+
+    Args:
+        keeps_mean: Whether the weights stay at their mean after the block.
+    """
     algorithm = participant.algorithm
     model = algorithm.model
     learners = algorithm.learners

@@ -45,12 +45,15 @@ def stateful(thing: Any) -> Any:
 class Run:
     """The state of a run beyond the optimizer's, and the hooks that `Participant` calls in every step.
 
-    everyone: all processes of the job.
-    registered: the objects given to `register_state`.
-    local_checkpoints: whether each learner saves its own state in periodic checkpoints, instead of the mean.
-    awaits_mean: whether a signal that has had its local checkpoint takes effect only after the mean is saved, too.
-    on_step: if set, it is called when a step begins, with the job's step at the last call and now.
-    before_training: functions that are called once, when an elastic script has set everything up.
+    Args:
+        everyone: All processes of the job.
+
+    Attributes:
+        registered: The objects given to `register_state`.
+        local_checkpoints: Whether each learner saves its own state in periodic checkpoints, instead of the mean.
+        awaits_mean: Whether a signal that has had its local checkpoint takes effect only after the mean is saved, too.
+        on_step: If set, it is called when a step begins, with the job's step at the last call and now.
+        before_training: Functions that are called once, when an elastic script has set everything up.
     """
 
     local_checkpoints = omits_frozen = awaits_mean = False
@@ -132,14 +135,22 @@ class Run:
         return state
 
     def registered_states(self, of_shards: Callable[[Any], Any] = dtensor.local) -> dict[str, list[Any]]:
-        """of_shards: converts the values of a state that has sharded tensors."""
+        """Return the states of the registered objects.
+
+        Args:
+            of_shards: Converts the values of a state that has sharded tensors.
+        """
         states = [self._state_of(index) for index in range(len(self.registered))]
         states = [map_state(of_shards, state) if registered.has_shards(state) else state for state in states]
         on_gpu = [[keys for keys, t in registered.tensors_in(state) if not t.is_cpu] for state in states]
         return {"registered": states, "on_gpu": on_gpu}
 
     def load_registered(self, state: dict[str, Any]) -> None:
-        """state: has the entries of `registered_states`."""
+        """Load the states of the registered objects.
+
+        Args:
+            state: Has the entries of `registered_states`.
+        """
         self._unclaimed = list(zip(state["registered"], state["on_gpu"], strict=True))
         self._claim(0)
 
@@ -150,7 +161,11 @@ class Run:
                 registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
 
     def optimizer_state(self, with_base: bool = False) -> dict[str, Any]:
-        """Return the optimizer's state, with the tensors that training changes. with_base: and a frozen base."""
+        """Return the optimizer's state, with the tensors that training changes.
+
+        Args:
+            with_base: Whether to include a frozen base.
+        """
         self.participant.usage.note_checkpoint()
         state = self.participant.state_sync.state_dict(with_base)
         state[DECENTRALIZED]["changes"] = self.participant.timing.state()
@@ -226,7 +241,11 @@ class Run:
     def _checkpoint(
         self, keep: bool, with_base: bool = False, combine: Callable[[dict[str, Any]], dict[str, Any]] = dict
     ) -> dict[str, Any] | None:
-        """combine: adds the states of the learner's other ranks."""
+        """Return a copy of the state for a checkpoint, or None unless `keep` is set.
+
+        Args:
+            combine: Adds the states of the learner's other ranks.
+        """
         gather = partial(dtensor.whole, keep=keep)
         optimizer = self.replica.whole_state(self.optimizer_state(with_base))
         others = combine({"optimizer": optimizer, **self.registered_states(lambda value: value)})
@@ -242,7 +261,8 @@ class Run:
     def read_checkpoint(self, read: Callable[[], Any], read_copy: Callable[[int, str | None], Any]) -> Any:
         """Return this process's state from a checkpoint, or None. It is sent only if a rank lacks it. Collective.
 
-        read, read_copy: `load` and `load_copy` of a `CheckpointFolder`. Only rank 0 needs to see that of the means.
+        Args:
+            read, read_copy: `load` and `load_copy` of a `CheckpointFolder`. Only rank 0 needs to see that of the means.
         """
         readers = self.everyone.patient()
         what = "reading a checkpoint"

@@ -19,7 +19,11 @@ class CheckpointError(RuntimeError):
 
 
 def write_state(path: Path, state: Any, must_load: bool = False) -> None:
-    """Raise CheckpointError if that fails. must_load: also if `weights_only=True` would refuse the file."""
+    """Save a state to a file atomically, or raise CheckpointError.
+
+    Args:
+        must_load: Whether to raise it also if `weights_only=True` would refuse the file.
+    """
     try:
         # The suffix is unique because several learners may believe that they are first
         with atomic_file(path, suffix=uuid.uuid4().hex, check=peek if must_load else None) as file:
@@ -38,9 +42,10 @@ def peek(path: Path) -> Any:
 def damage(path: Path, with_tensors: bool = True) -> str | None:
     """Return what is wrong with a file, or None. `torch.save` writes checksums, which `torch.load` ignores.
 
-    with_tensors: if False, only what `peek` reads is checked.
-
     Raises OSError if the file cannot be read. That does not show that it is damaged: errors of NFS and Lustre pass.
+
+    Args:
+        with_tensors: If False, only what `peek` reads is checked.
     """
     with path.open("rb") as file:
         try:

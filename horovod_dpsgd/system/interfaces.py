@@ -34,7 +34,11 @@ class Kind(IntEnum):
 
 
 class Interface(NamedTuple):
-    """speed: in Mbit/s, if it is known. Virtual devices report 10 Gbit/s whatever they carry."""
+    """A network interface of this host.
+
+    Attributes:
+        speed: The speed in Mbit/s, if it is known. Virtual devices report 10 Gbit/s whatever they carry.
+    """
 
     kind: Kind
     speed: int | None = None

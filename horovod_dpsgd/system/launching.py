@@ -23,7 +23,11 @@ def environment() -> dict[str, str]:
 
 
 def start(command: Sequence[str], ignored: Iterable[int] = (), **options: Any) -> subprocess.Popen[bytes]:
-    """Start a process that ends with this one, or raise MachineError. ignored: signals, until it sets handlers."""
+    """Start a process that ends with this one, or raise MachineError.
+
+    Args:
+        ignored: The signals that the process ignores, until it sets handlers.
+    """
     parent = os.getpid()
 
     def prepare() -> None:

@@ -11,7 +11,10 @@ from pathlib import Path
 def surplus(older: Mapping[Path, bool], keep: int, is_temporary: bool) -> list[Path]:
     """Return the checkpoints that a new one replaces.
 
-    older: for each, the newest first, whether it is temporary. keep: 0 for all. is_temporary: whether the new one is.
+    Args:
+        older: For each older checkpoint, the newest first, whether it is temporary.
+        keep: How many checkpoints to keep, or 0 for all.
+        is_temporary: Whether the new one is temporary.
     """
     kept = [path for path, was_temporary in older.items() if not was_temporary]
     if keep:

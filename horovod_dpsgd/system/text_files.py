@@ -116,7 +116,9 @@ def spreadsheet_text(text: str) -> str:
 def _not_text(path: Path, line: int, before: str, wrong: bytes, encoding: str, chunk: bytes) -> DataError:
     """Return the error for bytes that are not text.
 
-    before: the text before these bytes; chunk: what is near them in the file.
+    Args:
+        before: The text before these bytes.
+        chunk: What is near them in the file.
     """
     shown = before.rpartition("\n")[2][-SHOWN:] + "".join(f"\\x{byte:02x}" for byte in wrong)
     if encoding != UTF_8:

@@ -48,9 +48,11 @@ class RaisingParser(OneLineParser):
 
 
 def give_up(reason: object, program: str | None = None, *, speaks: bool = True) -> NoReturn:
-    """End this process with status 2. speaks: whether this process prints the reason, in one line.
+    """End this process with status 2.
 
-    program: the name at the beginning of the line (default: the script's), unless `horovod-dpsgd` has started it.
+    Args:
+        speaks: Whether this process prints the reason, in one line.
+        program: The name at the beginning of the line (default: the script's), unless `horovod-dpsgd` has started it.
     """
     if speaks:
         complain(reason, program)

@@ -19,8 +19,10 @@ COMPANIONS = {"torchvision", "torchaudio"}  # compiled against one build of PyTo
 def check_extra(*extras: str, images: bool = False) -> None:
     """Raise UserError, naming them, if packages of these extras (setup.cfg) are missing.
 
-    images: whether the program reads images. Only then is torchvision needed. Code that runs from a clone without
-    being installed has no list of packages, and is not checked.
+    Code that runs from a clone without being installed has no list of packages, and is not checked.
+
+    Args:
+        images: Whether the program reads images. Only then is torchvision needed.
     """
     try:
         requirements = metadata.requires("horovod_dpsgd") or []

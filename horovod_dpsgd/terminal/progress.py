@@ -34,8 +34,9 @@ _bars: list[tuple[tqdm, _WholeLines | None]] = []  # not closed yet, the innermo
 def bar(description: str, total: int | None = None, unit: str = "step", done: int = 0, leave: bool = True) -> tqdm:
     """Return a progress bar on stderr, to be updated and closed, with `done` of `total` already done.
 
-    unit: what is counted; "" for work without a count, whose elapsed time is shown if it takes long.
-    leave: a full bar stays in the terminal.
+    Args:
+        unit: What is counted; "" for work without a count, whose elapsed time is shown if it takes long.
+        leave: A full bar stays in the terminal.
     """
     from tqdm import tqdm
 
@@ -107,7 +108,11 @@ def _line(shown: tqdm) -> str:
 
 
 class _WholeLines(io.TextIOBase):
-    """Writes each refresh of a bar as a new line. written: when any bar wrote the last one."""
+    """Writes each refresh of a bar as a new line.
+
+    Attributes:
+        written: When any bar wrote the last one.
+    """
 
     written = time.monotonic()
 

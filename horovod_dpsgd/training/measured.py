@@ -16,8 +16,10 @@ from horovod_dpsgd.pytorch import timeline
 class StepRecord:
     """One learner's steps since the run was started or resumed.
 
-    step_seconds, exposed_seconds: of each step, how long it took, and how much of that was communication that was not
-    hidden behind computation. waited_seconds: for the other learners, between steps.
+    Attributes:
+        step_seconds, exposed_seconds: Of each step, how long it took, and how much of that was communication that was
+            not hidden behind computation.
+        waited_seconds: The time spent waiting for the other learners, between steps.
     """
 
     def __init__(self) -> None:

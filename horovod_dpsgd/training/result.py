@@ -29,7 +29,9 @@ MEASUREMENTS = (
 def outcome_of(state: RunState, algorithm: Algorithm, samples: int, heldout: Heldout | None) -> dict[str, Any]:
     """Return a result with what one learner knows by itself. The `MEASUREMENTS` of all learners are None.
 
-    samples: how many were trained on. heldout: None if the run was interrupted.
+    Args:
+        samples: How many were trained on.
+        heldout: None if the run was interrupted.
     """
     recipe = state.recipe
     task = state.task
@@ -99,7 +101,8 @@ def measurements_of(
 ) -> dict[str, Any]:
     """Return the `MEASUREMENTS` of a fixed group whose run has ended. Collective.
 
-    by_learner: the scores of the learners' own models.
+    Args:
+        by_learner: The scores of the learners' own models.
     """
     learners = algorithm.learners
     step_seconds = learners.gather(median(measured.step_seconds))

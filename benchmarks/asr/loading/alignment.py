@@ -25,7 +25,12 @@ FILLERS = ("<", "[")  # how the words for silence and noise begin
 
 
 class Alignment(NamedTuple):
-    """states: the senone of each frame, int32 [T]; silence: whether it belongs to the silence phone, bool [T]."""
+    """The result of aligning an utterance.
+
+    Attributes:
+        states: The senone of each frame, int32 [T].
+        silence: Whether it belongs to the silence phone, bool [T].
+    """
 
     states: np.ndarray
     silence: np.ndarray

@@ -50,8 +50,13 @@ Parts = dict[str, list[RecordedUtterance]]  # "train", "heldout" and maybe "test
 
 @dataclass(frozen=True)
 class Settings:
-    """rate: sample rate of the audio that features are computed from; lexicon: a file with further pronunciations;
-    keep_silence: frames of silence to keep at either end of an utterance (None: all)."""
+    """How audio is prepared.
+
+    Attributes:
+        rate: Sample rate of the audio that features are computed from.
+        lexicon: A file with further pronunciations.
+        keep_silence: Frames of silence to keep at either end of an utterance (None: all).
+    """
 
     rate: int = 16_000
     lexicon: Path | None = None
@@ -224,7 +229,8 @@ def _write(
 ) -> tuple[np.ndarray, list[int]]:
     """Write the pieces of all parts. Return the senone of each state, and the states that are silence.
 
-    drops_copies: whether to leave copies of held-out utterances out of training.
+    Args:
+        drops_copies: Whether to leave copies of held-out utterances out of training.
     """
     pieces = [(part, path) for part, paths in files.items() for path in paths]
     speakers: dict[tuple[str, str], np.ndarray] = defaultdict(lambda: np.zeros((2, sum(STREAMS.values()) + 1)))
@@ -272,7 +278,8 @@ def _has_digital_silence(pieces: list[Path], keep_silence: int | None) -> bool:
 def without_silent_ends(silence: np.ndarray, frames: int | None) -> slice:
     """Return the slice of an utterance that leaves `frames` frames of silence at each end (None: all).
 
-    silence: bool [T], whether each frame is silence.
+    Args:
+        silence: Bool [T], whether each frame is silence.
     """
     speech = np.flatnonzero(~silence)
     if frames is None or not len(speech):

@@ -23,9 +23,12 @@ STANDARD = "-"  # for standard input and output
 class Excerpt:
     """The part of a file to read.
 
-    command: the pipeline that outputs the audio, if it cannot be emulated; offset: the byte in an archive where a WAV
-    begins; channel: 1-based (None: the mean of all); begin, end: in seconds (None: to the end); rate: the sample rate
-    to convert to.
+    Attributes:
+        command: The pipeline that outputs the audio, if it cannot be emulated.
+        offset: The byte in an archive where a WAV begins.
+        channel: 1-based (None: the mean of all).
+        begin, end: In seconds (None: to the end).
+        rate: The sample rate to convert to.
     """
 
     command: pipelines.Command = ()

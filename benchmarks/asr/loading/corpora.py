@@ -48,7 +48,10 @@ def find(
     """Return the utterances of the parts "train", "heldout" and maybe "test". Raises DataError for unusable data.
 
     Held out is the corpus `heldout`, or a `fraction` of the speakers. Without either, it is the validation or test
-    split of `train`, or else a tenth of the speakers. columns: of manifests, by their roles in `COLUMNS`.
+    split of `train`, or else a tenth of the speakers.
+
+    Args:
+        columns: The columns of manifests, by their roles in `COLUMNS`.
     """
     if heldout and fraction:
         raise DataError("--heldout and --heldout-fraction exclude each other")
@@ -86,7 +89,11 @@ def read(folder: Path) -> list[RecordedUtterance]:
 
 
 class _Corpus:
-    """The splits of a folder or manifest. whole: read all of LibriSpeech or Speech Commands, as if it had no splits."""
+    """The splits of a folder or manifest.
+
+    Args:
+        whole: Read all of LibriSpeech or Speech Commands, as if it had no splits.
+    """
 
     def __init__(self, data: Path, columns: Chosen | None, whole: bool = False) -> None:
         if not data.exists():

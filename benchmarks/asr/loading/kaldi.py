@@ -63,8 +63,11 @@ TRANSITIONS = re.compile(r"ali\.\d+(\.gz)?")  # Kaldi's names for alignments of 
 class Stream:
     """The features of one archive, and how they are processed, in this order.
 
-    cmvn: subtract the mean, from the statistics in this file; variance: also divide by the standard deviation; deltas:
-    append first and second deltas; splice: append this many previous and following frames.
+    Attributes:
+        cmvn: Subtract the mean, from the statistics in this file.
+        variance: Also divide by the standard deviation.
+        deltas: Append first and second deltas.
+        splice: Append this many previous and following frames.
     """
 
     name: str
@@ -97,7 +100,11 @@ class Stream:
         return cls(name, file, **keys)  # type: ignore[arg-type]
 
     def processed(self, frames: np.ndarray, statistics: np.ndarray | None) -> np.ndarray:
-        """Return the processed frames [T, D'] of frames [T, D]. statistics: Kaldi's, [2, D + 1]."""
+        """Return the processed frames [T, D'] of frames [T, D].
+
+        Args:
+            statistics: Kaldi's CMVN statistics, [2, D + 1].
+        """
         if statistics is not None:
             frames = normalized(frames, statistics, 1e-10 if self.variance else None)
         if self.deltas:
@@ -148,9 +155,13 @@ class Table(UserDict):
 
 
 class KaldiPart:
-    """The files of one part. ivectors: FILE or FILE:PERIOD; alignments: a file name or a pattern with *.
+    """The files of one part.
 
     Raises DataError if a table cannot be read.
+
+    Args:
+        ivectors: FILE or FILE:PERIOD.
+        alignments: A file name or a pattern with *.
     """
 
     def __init__(self, folder: Path, streams: tuple[Stream, ...], ivectors: str | None, alignments: str) -> None:
@@ -208,7 +219,8 @@ class KaldiPart:
     def frames(self, name: str, dimensions: dict[str, int], length: int | None = None) -> np.ndarray:
         """Return the concatenated streams of an utterance, [T, D]. Raises UnusableUtterance if it cannot be used.
 
-        length: T, if an alignment gives it.
+        Args:
+            length: T, if an alignment gives it.
         """
         length = len(self.tables[0][name]) if length is None else length
         if not length:
@@ -317,9 +329,12 @@ def _archive(path: Path) -> Iterator[tuple[str, np.ndarray]]:
 
 
 def _array(file: BinaryIO, rows: str = "") -> np.ndarray:
-    """Read the array at the file's position. rows: a range of it, as "[0:9]".
+    """Read the array at the file's position.
 
     kaldiio gets an open file, because it would hand a name with | to a shell.
+
+    Args:
+        rows: A range of it, as "[0:9]".
     """
     begin = file.tell()
     if file.read(3) == b"PKL":

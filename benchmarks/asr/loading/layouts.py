@@ -43,7 +43,8 @@ SECONDS = re.compile(r"\d*[.,]?\d+(e[-+]?\d\d?)?", re.IGNORECASE)
 class RecordedUtterance:
     """A recorded utterance: speaker, words, the audio file (None: there is none), and the excerpt of it.
 
-    split: the split of the corpus that it is from.
+    Attributes:
+        split: The split of the corpus that it is from.
     """
 
     name: str

@@ -40,8 +40,14 @@ FRAME_TYPES = ("float32", "float16")
 
 @dataclass(frozen=True)
 class PartSummary:
-    """shards: frames in each pair of files; skipped: how many utterances were left out, by reason; inputs: SHA-256 of
-    everything the part was made from (names, speakers, audio or features, and transcripts or alignments)."""
+    """The description of one part of prepared speech.
+
+    Attributes:
+        shards: Frames in each pair of files.
+        skipped: How many utterances were left out, by reason.
+        inputs: SHA-256 of everything the part was made from (names, speakers, audio or features, and transcripts or
+            alignments).
+    """
 
     utterances: int
     speakers: int
@@ -57,8 +63,14 @@ class PartSummary:
 
 @dataclass(frozen=True)
 class Manifest:
-    """streams: the dimension of each by its name; states: number of tied states K; silence: the states that are silence
-    (None: unknown); made_by: settings and versions of the preparation."""
+    """The description of a folder of prepared speech.
+
+    Attributes:
+        streams: The dimension of each by its name.
+        states: Number of tied states K.
+        silence: The states that are silence (None: unknown).
+        made_by: Settings and versions of the preparation.
+    """
 
     data: str
     states: int
@@ -140,7 +152,10 @@ def shard_files(folder: Path, number: int) -> tuple[Path, Path]:
 class MappedRows:
     """The rows of an array whose shards are files. They are mapped read-only, and pages are read on first access.
 
-    rows: their number in each file. Raises DataError if a file is missing or has the wrong size.
+    Raises DataError if a file is missing or has the wrong size.
+
+    Args:
+        rows: Their number in each file.
     """
 
     def __init__(self, files: Sequence[Path], rows: Sequence[int], row_type: np.dtype) -> None:
@@ -177,9 +192,12 @@ def _map(path: Path, size: int) -> mmap.mmap:
 
 
 class Part:
-    """The mapped frames and states of one part. lengths: frames of each utterance.
+    """The mapped frames and states of one part.
 
     Raises DataError, with its name, if a file is missing or has the wrong size.
+
+    Attributes:
+        lengths: Frames of each utterance.
     """
 
     def __init__(self, folder: Path, manifest: Manifest, name: str) -> None:
@@ -238,7 +256,11 @@ class SubSequences:
 class Prepared:
     """An opened folder of prepared speech. Raises DataError if it is damaged or is something else.
 
-    split: the split of the corpus that `heldout` is to stand for. scored: the name of the part that holds it.
+    Args:
+        split: The split of the corpus that `heldout` is to stand for.
+
+    Attributes:
+        scored: The name of the part that holds it.
     """
 
     def __init__(self, folder: Path, split: str = "heldout") -> None:

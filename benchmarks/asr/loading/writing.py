@@ -20,7 +20,13 @@ PATHS_AND_NUMBERS = re.compile(r"\S*[/.\d]\S*")  # paths and numbers: ignored wh
 
 
 class Utterance(NamedTuple):
-    """frames: [T, D]; states: [T]; inputs: a digest of the files it was made from."""
+    """An utterance that is ready to be written.
+
+    Attributes:
+        frames: The features, [T, D].
+        states: The state of each frame, [T].
+        inputs: A digest of the files it was made from.
+    """
 
     name: str
     speaker: str
@@ -143,9 +149,12 @@ class PreparedWriter:
     def finish(
         self, data: str, made_by: dict[str, Any], silence: list[int] | None, states: int | None = None
     ) -> Manifest:
-        """Write the tables and then the manifest, and return it. states: K (default: the highest state plus 1).
+        """Write the tables and then the manifest, and return it.
 
         Raises DataError if a part is empty, if the parts have common utterances, or if a state is not below K.
+
+        Args:
+            states: K (default: the highest state plus 1).
         """
         highest = max(len(self.train.counts), len(self.heldout.counts))
         if states is not None and highest > states:

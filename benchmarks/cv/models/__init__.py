@@ -75,15 +75,16 @@ def make(
 ) -> nn.Module:
     """Return a new model: logits [B, classes] from images [B, channels, image_size, image_size].
 
-    name: one of `NAMES`, or the name of a classification model in torchvision. Some names exist in both, such as
-    resnet18: above 64 pixels they mean torchvision's model, and "torchvision/resnet18" does at any size. "timm/NAME" is
-    a model of timm.
-    width: a factor on the numbers of channels.
-    options: the keyword arguments of the model's function; `pretrained`: load torchvision's or timm's weights;
-    `lora_rank`: freeze these, and train adapters and the output layer.
-
     Raises RecipeError, in one line, for an unknown name, an unknown or invalid option, and for a width or number of
     channels that a model of torchvision cannot have.
+
+    Args:
+        name: One of `NAMES`, or the name of a classification model in torchvision. Some names exist in both, such as
+            resnet18: above 64 pixels they mean torchvision's model, and "torchvision/resnet18" does at any size.
+            "timm/NAME" is a model of timm.
+        width: A factor on the numbers of channels.
+        options: The keyword arguments of the model's function; `pretrained`: load torchvision's or timm's weights;
+            `lora_rank`: freeze these, and train adapters and the output layer.
     """
     return build(specify(name, classes, width, image_size, channels, **options))
 
@@ -99,7 +100,11 @@ def specify(
 
 
 def build(spec: Spec, saved_adapter: Path | None = None) -> nn.Module:
-    """Do the work of `make`. saved_adapter: a folder whose adapter_config.json decides which layers are trained."""
+    """Do the work of `make`.
+
+    Args:
+        saved_adapter: A folder whose adapter_config.json decides which layers are trained.
+    """
     model = _without_adapters(spec)
     if not spec.lora_rank:
         return model

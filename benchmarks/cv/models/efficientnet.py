@@ -61,7 +61,11 @@ def mbconv(inputs: int, outputs: int, stride: int, expansion: int, kernel: int) 
 
 
 def efficientnet_b0(shape: Shape, *, dropout: Probability = 0.2) -> nn.Module:
-    """dropout: before the linear layer. There is no stochastic depth."""
+    """Return EfficientNet-B0. It has no stochastic depth.
+
+    Args:
+        dropout: The probability of dropout before the linear layer.
+    """
     return staged_network(shape, STEM, mbconv, PLAN, nn.SiLU, dropout)
 
 

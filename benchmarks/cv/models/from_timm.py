@@ -50,7 +50,11 @@ def classifiers(model: nn.Module) -> list[str]:
 
 
 def save_config(spec: Spec, preprocessing: dict[str, Any], class_names: Sequence[str], folder: Path) -> None:
-    """Write the config.json from which timm loads the trained model. preprocessing: keys of its `pretrained_cfg`."""
+    """Write the config.json from which timm loads the trained model.
+
+    Args:
+        preprocessing: Keys of its `pretrained_cfg`.
+    """
     source, architecture, source_arguments = _source(spec.name)
     arguments = source_arguments | {key: value for key, value in _arguments(spec).items() if key not in LOADING_OPTIONS}
     structure = {key: source[key] for key in ("first_conv", "classifier", "fixed_input_size")}

@@ -68,7 +68,11 @@ def code(spec: Spec, model: nn.Module) -> str:
 
 
 def base_code(spec: Spec, model: nn.Module) -> str:
-    """Return code that defines `model` as `make` does with pretrained weights. model: that model, with adapters."""
+    """Return code that defines `model` as `make` does with pretrained weights.
+
+    Args:
+        model: That model, with adapters.
+    """
     lines = [_get_model_code(spec, {"weights": _weights(spec.name).name} | spec.options)]
     if hasattr(model, "AuxLogits"):
         lines.append("model.aux_logits, model.AuxLogits = False, None")

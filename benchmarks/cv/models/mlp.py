@@ -24,7 +24,12 @@ class FullyConnected(nn.Sequential):
 def mlp(
     shape: Shape, *, hidden: Sequence[PositiveInt] = (50, 50), activation: Activation = "relu", init_scale: float = 1.0
 ) -> nn.Module:
-    """hidden: layer widths; init_scale: a factor on PyTorch's initial parameters."""
+    """Return a fully connected network.
+
+    Args:
+        hidden: Layer widths.
+        init_scale: A factor on PyTorch's initial parameters.
+    """
     inside = [shape.scaled(width, multiple=1) for width in hidden]
     layers: list[nn.Module] = []
     for inputs, outputs in pairwise([shape.channels * shape.image_size**2, *inside, shape.classes]):

@@ -19,8 +19,12 @@ def plain(
     dropout: Probability = 0.0,
     init: Literal["he", "torch"] = "he",
 ) -> nn.Module:
-    """batch_norm: add BatchNorm, for comparison; dropout: before the last two linear layers (0.5 in the papers); init:
-    he (arXiv 1502.01852) or torch (PyTorch's default, with which activations shrink from layer to layer).
+    """Return a network of plain convolutions and three linear layers.
+
+    Args:
+        batch_norm: Add BatchNorm, for comparison.
+        dropout: The probability of dropout before the last two linear layers (0.5 in the papers).
+        init: "he" (arXiv 1502.01852) or "torch" (PyTorch's default, with which activations shrink from layer to layer).
     """
     body = convolutions(plan, shape, batch_norm)
     hidden = shape.scaled(HIDDEN)

@@ -27,7 +27,11 @@ def bottleneck(inputs: int, outputs: int, stride: int, groups: int) -> nn.Module
 
 
 def resnext29(groups: int, group_channels: int, shape: Shape) -> nn.Module:
-    """group_channels: channels of each group in the first stage. The number doubles with every stage."""
+    """Return ResNeXt-29.
+
+    Args:
+        group_channels: Channels of each group in the first stage. The number doubles with every stage.
+    """
     stem = shape.scaled(64)
     multiple = math.lcm(groups, 4)
     inside = groups * group_channels

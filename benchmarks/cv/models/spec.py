@@ -6,7 +6,11 @@ from benchmarks.cv.models.layers import Shape
 
 
 class Spec(NamedTuple):
-    """The arguments of `models.make`. options: those that go to the model's own function."""
+    """The arguments of `models.make`.
+
+    Attributes:
+        options: Those that go to the model's own function.
+    """
 
     name: str
     shape: Shape

@@ -170,8 +170,9 @@ def hosts_of(run: Run) -> int:
 def measure(run: Run, text: Path, initial: Tensor, logs: Path, marker: Path) -> dict[str, Any]:
     """Run a job, on new emulated hosts if it needs them, and return the results. Raises MachineError if it fails.
 
-    marker: a file that passes on the `initial` weights, and is removed when the job is ready. The clock starts when no
-        other is left in its folder.
+    Args:
+        marker: A file that passes on the `initial` weights, and is removed when the job is ready. The clock starts when
+            no other is left in its folder.
     """
     os.environ["TWO_HOSTS_SSH"] = "fake"  # nothing here uses ssh, so no host needs to start a server
     torch.save(initial, marker)

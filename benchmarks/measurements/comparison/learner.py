@@ -84,7 +84,11 @@ def network(task: LanguageTask, weights: Tensor) -> nn.Module:
 
 
 def learn(run: Run, index: int, task: LanguageTask, progress: SharedProgress, folder: Path) -> None:
-    """Train, and wait until the process is killed. index: of the learner, which a replacement inherits."""
+    """Train, and wait until the process is killed.
+
+    Args:
+        index: The learner's index, which a replacement inherits.
+    """
 
     def passed() -> float:
         """Return the fraction of the time for training, which leaves room for the final mean."""

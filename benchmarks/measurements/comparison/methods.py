@@ -27,7 +27,11 @@ DDP_CHECKPOINT_EVERY = 5  # so that DDP loses little but the time to restart
 
 
 class Step(NamedTuple):
-    """What to call for the next batch. batches: how many of all learners the model has been trained on so far."""
+    """What to call for the next batch.
+
+    Attributes:
+        batches: How many of all learners the model has been trained on so far.
+    """
 
     batches: float
     module: nn.Module
@@ -37,7 +41,12 @@ class Step(NamedTuple):
 
 
 class TrainingState(NamedTuple):
-    """What a method trains. rank: a replacement inherits it. is_over: whether it is time for the final save."""
+    """What a method trains.
+
+    Attributes:
+        rank: The learner's rank, which a replacement inherits.
+        is_over: Whether it is time for the final save.
+    """
 
     rank: int
     model: nn.Module

@@ -15,8 +15,9 @@ TIMEOUT = 15
 class Run:
     """One job, which has `seconds` to train.
 
-    is_whole_job: whether that time includes the start, checkpoints, evaluations and the final save. Otherwise only the
-        steps are timed. A whole job with deaths also has a preemption with a notice.
+    Attributes:
+        is_whole_job: Whether that time includes the start, checkpoints, evaluations and the final save. Otherwise only
+            the steps are timed. A whole job with deaths also has a preemption with a notice.
     """
 
     situation: str

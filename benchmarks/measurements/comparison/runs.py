@@ -60,7 +60,8 @@ def missing(runs: Sequence[Run], results: Sequence[Result], text: str) -> list[R
 def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: int = 1) -> list[Result]:
     """Append the missing results to the file, and return all that it holds. Raises MachineError if a run has failed.
 
-    jobs: how many runs start and end together, so that they meet the same load on the machine.
+    Args:
+        jobs: How many runs start and end together, so that they meet the same load on the machine.
     """
     text = find_text(data_dir)
     runs = missing(runs, read(path), text.name)

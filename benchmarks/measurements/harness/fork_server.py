@@ -33,7 +33,8 @@ class Child(NamedTuple):
 class ForkServer:
     """Forks a child for each proxy that connects to a Unix socket. The process that serves must have no other threads.
 
-    kills_on_sigterm: whether a proxy's SIGTERM kills its child, without time for a handler.
+    Args:
+        kills_on_sigterm: Whether a proxy's SIGTERM kills its child, without time for a handler.
     """
 
     def __init__(self, listener: socket.socket, kills_on_sigterm: bool = False) -> None:

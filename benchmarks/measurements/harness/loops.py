@@ -34,7 +34,9 @@ class Timed:
     """Records when each training batch of a task was requested, and how long it took to make.
 
     The latter is correct only without prefetching.
-    shares: for each run of our loop, the share of its timed steps spent on making batches.
+
+    Attributes:
+        shares: For each run of our loop, the share of its timed steps spent on making batches.
     """
 
     def __init__(self, task: Task) -> None:

@@ -71,8 +71,10 @@ class Stopwatch:
     ) -> dict[str, Times]:
         """Return the seconds per call of each contender. A round is `calls` calls.
 
-        warm_up: untimed calls before the first round; lead: untimed calls at the start of every round. They fill the
-        cache, and start the communication that the first timed call waits for.
+        Args:
+            warm_up: Untimed calls before the first round.
+            lead: Untimed calls at the start of every round. They fill the cache, and start the communication that the
+                first timed call waits for.
         """
         start = time.perf_counter()
         for contender in contenders.values():
@@ -81,7 +83,11 @@ class Stopwatch:
         return self.in_rounds(timed, start)
 
     def in_rounds(self, contenders: Mapping[str, Callable[[], float]], start: float) -> dict[str, Times]:
-        """Run contenders that return their own duration. start: the `time.perf_counter` at which the budget began."""
+        """Run contenders that return their own duration.
+
+        Args:
+            start: The `time.perf_counter` at which the budget began.
+        """
         rounds: list[list[float]] = []
         while len(rounds) < self.rounds:
             rounds.append([contender() for contender in contenders.values()])

@@ -52,7 +52,11 @@ class WeightsOnly(nn.Module):
 
 @dataclass(frozen=True)
 class Workload:
-    """A model by its name, and one batch. unit: of a sample, as in "img/sec"."""
+    """A model by its name, and one batch.
+
+    Attributes:
+        unit: The name of a sample, as in "img/sec".
+    """
 
     name: str
     inputs: Tensor

@@ -115,7 +115,13 @@ def command(learners: int) -> str:
 
 @dataclass(frozen=True)
 class Lines:
-    """A parsed result file. name: without .jsonl; about: metadata of the run; skipped: what could not be measured."""
+    """A parsed result file.
+
+    Attributes:
+        name: The file's name, without .jsonl.
+        about: Metadata of the run.
+        skipped: What could not be measured.
+    """
 
     name: str
     about: Row
@@ -167,7 +173,11 @@ def size_name(nbytes: int) -> str:
 
 
 def csv_text(lines: Sequence[Mapping[str, object]], **formats: str) -> str:
-    """Return lines as CSV. A cell that a line lacks, or that is None, is empty. formats: by column, such as ".4f"."""
+    """Return lines as CSV. A cell that a line lacks, or that is None, is empty.
+
+    Args:
+        formats: The format of each column, such as ".4f".
+    """
     columns = list(dict.fromkeys(column for line in lines for column in line))
     text = io.StringIO()
     writer = csv.DictWriter(text, columns, lineterminator="\n")

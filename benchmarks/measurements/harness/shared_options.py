@@ -21,7 +21,8 @@ BIT_UNITS = {"k": 1e3, "m": 1e6, "g": 1e9}
 def parser(description: str | None, rounds: int | None = 9) -> OneLineParser:
     """Return a parser with the options that all measurements share.
 
-    rounds: the default of --turns; None leaves that option out.
+    Args:
+        rounds: The default of --turns; None leaves that option out.
     """
     p = OneLineParser(description=description)
     p.add_argument("--output", type=Path, metavar="FILE", help="also write JSON lines to this file")
@@ -33,7 +34,11 @@ def parser(description: str | None, rounds: int | None = 9) -> OneLineParser:
 
 
 def add_exchange(p: argparse.ArgumentParser, concerns: str = "the gossip exchange") -> None:
-    """Add --topology and --compression. concerns: what they apply to, for the help."""
+    """Add --topology and --compression.
+
+    Args:
+        concerns: What they apply to, for the help.
+    """
     p.add_argument(
         "--topology", choices=list(TOPOLOGIES), default=Matching.name, help=f"for {concerns} (default: %(default)s)"
     )

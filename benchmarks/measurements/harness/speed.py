@@ -54,8 +54,11 @@ VARIANTS = {  # settings of this project's loop, for images
 class Subject:
     """What a benchmark trains by default.
 
-    settings: recipe overrides, KEY=VALUE; samples: what the samples are called; unit: what throughput is counted in,
-    such as tokens; per_sample: returns the number of these units in one sample of a task.
+    Attributes:
+        settings: Recipe overrides, KEY=VALUE.
+        samples: What the samples are called.
+        unit: What throughput is counted in, such as tokens.
+        per_sample: Returns the number of these units in one sample of a task.
     """
 
     recipe: str
@@ -156,8 +159,11 @@ def _report(
 ) -> None:
     """Print a table that compares each loop with the bare one: seconds per step, and throughput in `unit` per second.
 
-    Values are medians over rounds, with quartiles. Ratios are taken within each round. per_sample: how many of `unit` a
-    sample has; data_share: the share of our loop's steps spent on making batches.
+    Values are medians over rounds, with quartiles. Ratios are taken within each round.
+
+    Args:
+        per_sample: How many of `unit` a sample has.
+        data_share: The share of our loop's steps spent on making batches.
     """
     rows = []
     for name, loop in times.items():

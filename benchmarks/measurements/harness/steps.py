@@ -14,7 +14,9 @@ from horovod_dpsgd.mixing import Mixing
 class Steps:
     """Forward, backward and update in plain PyTorch, without communication.
 
-    exposed: for each step, the seconds of communication that computation did not hide; empty where that is not known.
+    Attributes:
+        exposed: For each step, the seconds of communication that computation did not hide; empty where that is not
+            known.
     """
 
     def __init__(self, workload: Workload) -> None:

@@ -18,7 +18,9 @@ Row = dict[str, Any]
 class ResultStore:
     """A file from which an interrupted measurement resumes. Several processes may read and append at once.
 
-    packages: whose versions are recorded. defaults: for the keys that older lines lack.
+    Args:
+        packages: The packages whose versions are recorded.
+        defaults: Values for the keys that older lines lack.
     """
 
     def __init__(self, path: Path, packages: Sequence[str] = ("torch",), defaults: Row | None = None) -> None:

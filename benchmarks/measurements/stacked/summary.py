@@ -75,7 +75,11 @@ def cells(lines: Sequence[dict[str, Any]]) -> Cells:
 
 
 def _check_same_settings(line: dict[str, Any], before: dict[str, dict[str, Any]]) -> None:
-    """Check a run against the other runs of its cell. before: their settings by seed, to which this run's are added."""
+    """Check a run against the other runs of its cell.
+
+    Args:
+        before: Their settings by seed, to which this run's are added.
+    """
     seed = line["varied"]["seed"]
     settings = {"learners": line["learners"]} | {k: v for k, v in line["recipe"].items() if k not in INDIFFERENT}
     for other in before.values():

@@ -50,8 +50,11 @@ def check(recipe: Recipe, learners: int) -> None:
 class StackedRun:
     """A run whose learners' weights [n, numel] are a part of a stack, and its results so far.
 
-    train_losses: mean over learners, for each step. heldout_losses, heldout_errors (percent): of the mean weights, by
-    the number of steps done. consensus: root mean square distance of the learners from their mean, after those steps.
+    Attributes:
+        train_losses: Mean over learners, for each step.
+        heldout_losses, heldout_errors: The losses, and the errors in percent, of the mean weights, by the number of
+            steps done.
+        consensus: Root mean square distance of the learners from their mean, after those steps.
     """
 
     def __init__(self, recipe: Recipe, weights: Tensor, samples: int, networks: Networks) -> None:

@@ -29,7 +29,11 @@ SOURCES = (  # the code that decides a run's loss
 class Results:
     """Trains the runs that the file lacks. A run of other code or other tokens counts as missing.
 
-    reuses_older: whether to take such a run anyway. older_commits: the commits of such runs, by method.
+    Args:
+        reuses_older: Whether to take such a run anyway.
+
+    Attributes:
+        older_commits: The commits of such runs, by method.
     """
 
     def __init__(self, text: Path, path: Path, reuses_older: bool = False) -> None:

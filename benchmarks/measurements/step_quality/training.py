@@ -23,10 +23,12 @@ WARMUP = 0.2
 class Run:
     """The settings of a run.
 
-    method: "ddp", "dpsgd", "compressed", "slow-momentum", "diloco" or "at-mean". The last is "compressed" with all
-        gradients taken at the mean weights. No real job can do that: it shows what the drift between learners costs.
-    width: the size of the model's hidden states.
-    batch: the sequences of all learners together.
+    Attributes:
+        method: "ddp", "dpsgd", "compressed", "slow-momentum", "diloco" or "at-mean". The last is "compressed" with all
+            gradients taken at the mean weights. No real job can do that: it shows what the drift between learners
+            costs.
+        width: The size of the model's hidden states.
+        batch: The sequences of all learners together.
     """
 
     method: str

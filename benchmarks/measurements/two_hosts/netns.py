@@ -30,7 +30,11 @@ _PROGRAMS = ("setpriv", "unshare", "nsenter", "taskset", "ip", "hostname")
 
 
 def mpirun(learners: int, rate: str, hosts: int = 2) -> list[str]:
-    """Return the words that start learners on emulated hosts, equally many on each. rate: as for `run_on_host1`."""
+    """Return the words that start learners on emulated hosts, equally many on each.
+
+    Args:
+        rate: As for `run_on_host1`.
+    """
     world = [sys.executable, "-m", "benchmarks.measurements.two_hosts", "--rate", rate]
     slots = ",".join(f"host{number}:{learners // hosts}" for number in range(1, hosts + 1))
     return [*world, *(["--hosts", str(hosts)] if hosts > 2 else []), *mpirun_on(slots, learners)]
@@ -63,12 +67,15 @@ def run_on_host1(
 ) -> subprocess.CompletedProcess[str]:
     """Run `cmd` on host1, as a user logged in there, and return its status and text output.
 
-    rate: limit of each cable in each direction, as for `tc` ("1gbit"); needs the kernel's tbf. See world.sh.
-    hosts: how many there are.
-    env: added to this process's environment. HOME is a temporary folder, because horovodrun keeps the results of its
-    network checks in ~/.horovod for an hour, and they would be those of another world. XDG_CACHE_HOME is unchanged.
-    capture: if False, the output goes to the terminal and is not returned.
     Raises subprocess.TimeoutExpired after `timeout` seconds, when everything in the world has been killed.
+
+    Args:
+        rate: Limit of each cable in each direction, as for `tc` ("1gbit"); needs the kernel's tbf. See world.sh.
+        hosts: How many there are.
+        env: Added to this process's environment. HOME is a temporary folder, because horovodrun keeps the results of
+            its network checks in ~/.horovod for an hour, and they would be those of another world. XDG_CACHE_HOME is
+            unchanged.
+        capture: If False, the output goes to the terminal and is not returned.
     """
     with tempfile.TemporaryDirectory(prefix="two-hosts-") as scratch:
         variables = _environment(scratch) | dict(env or {})

@@ -16,7 +16,13 @@ from horovod_dpsgd.system import text_files
 
 
 class Input(NamedTuple):
-    """source: its place, for the user. text: a conversation is JSON. others: a row's cells beside that in `column`."""
+    """One input of `predict`.
+
+    Attributes:
+        source: Its place, for the user.
+        text: The text. A conversation is JSON.
+        others: A row's cells beside that in `column`.
+    """
 
     source: str
     text: str

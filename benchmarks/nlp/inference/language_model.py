@@ -92,7 +92,11 @@ class LanguageModel(TextModel):
     def _score(
         self, model: Any, task: LanguageTask, part: str, encoder: Encoder | None, data: str, learners: Learners
     ) -> Evaluation:
-        """encoder: None for synthetic tokens, which have no bytes."""
+        """Score the model on tokens.
+
+        Args:
+            encoder: None for synthetic tokens, which have no bytes.
+        """
         with progress(learners, task.samples if part == "train" else task.heldout_samples) as advance:
             figures = evaluate_together(model, task, learners, part, advance).figures(task)
         if part == "train":  # the task knows these only for its held-out part

@@ -15,7 +15,12 @@ SINGLE_BYTE = re.compile(r"<0x([0-9A-F]{2})>")  # SentencePiece's fallback
 
 
 class Spelling:
-    """by_lines: whether each line was tokenized separately. is_chat: whether special tokens are markup, not text."""
+    """Maps a tokenizer's tokens to their bytes.
+
+    Args:
+        by_lines: Whether each line was tokenized separately.
+        is_chat: Whether special tokens are markup, not text.
+    """
 
     def __init__(self, encoder: Encoder, by_lines: bool, is_chat: bool) -> None:
         self._tokenizer = tokenizer = encoder.tokenizer

@@ -19,7 +19,11 @@ Data = TypeVar("Data")
 
 
 class TextModel(TrainedModel):
-    """has_config: whether the run describes its whole model, so that a pretrained one need not be read."""
+    """The base class of trained models that read text.
+
+    Attributes:
+        has_config: Whether the run describes its whole model, so that a pretrained one need not be read.
+    """
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)

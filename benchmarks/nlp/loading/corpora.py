@@ -37,8 +37,14 @@ WIKITEXT_HELP = (
 
 @dataclass(frozen=True)
 class Corpus:
-    """title: its name in results (empty: the folder's name); folders: where it may be, below --data-dir; words: the
-    minimum number of words, to reject other texts given by mistake; help: where to get it."""
+    """A text corpus that is known by name.
+
+    Attributes:
+        title: Its name in results (empty: the folder's name).
+        folders: Where it may be, below --data-dir.
+        words: The minimum number of words, to reject other texts given by mistake.
+        help: Where to get it.
+    """
 
     title: str
     folders: tuple[str, ...] = ()
@@ -80,10 +86,15 @@ def find(
     record: DataRecord | None = None,
     usual_names_only: bool = False,
 ) -> CorpusFiles:
-    """Return the corpus of a task. heldout: "valid" or "test"; columns, tokenizing: as in `dialogues.select`.
+    """Return the corpus of a task.
 
-    record: that of the run, whose files are then used. usual_names_only: only `layouts.NAMES` are splits.
     If the corpus is missing, raise DataError, which says where to get it.
+
+    Args:
+        heldout: "valid" or "test".
+        columns, tokenizing: As in `dialogues.select`.
+        record: That of the run, whose files are then used.
+        usual_names_only: Only `layouts.NAMES` are splits.
     """
     if task not in CORPORA:
         raise DataError(f"unknown task {task!r}: choose one of {', '.join(CORPORA)}")

@@ -36,9 +36,13 @@ Parts = tuple[list[Sample], list[Sample], tuple[str, ...]]  # for training, held
 
 
 class Reader(NamedTuple):
-    """columns: those of the text and the label. say: gets remarks for the user. missing: labels that mean "no label".
+    """Reads texts and their labels from files.
 
-    uses_schemas: whether the class indices of Parquet files are replaced by the names in their schemas.
+    Attributes:
+        columns: Those of the text and the label.
+        say: Gets remarks for the user.
+        missing: Labels that mean "no label".
+        uses_schemas: Whether the class indices of Parquet files are replaced by the names in their schemas.
     """
 
     columns: Sequence[str]
@@ -58,7 +62,11 @@ class Reader(NamedTuple):
         return tables.class_names(path, self.columns[1]) if self.uses_schemas else []
 
     def part(self, part: Text, folder: Path, name: str, schema: Sequence[str] = ()) -> list[Sample]:
-        """Return the samples that have both a text and a label. schema: the classes of files that name none."""
+        """Return the samples that have both a text and a label.
+
+        Args:
+            schema: The classes of files that name none.
+        """
         columns = self.columns
         say = self.say
         missing = self.missing
@@ -99,7 +107,12 @@ def are_numbers(classes: Iterable[str]) -> bool:
 
 
 def find(data: Path, split: str, reader: Reader, usual_names_only: bool = False) -> SplitFiles:
-    """Return the files in a folder or table. split: that to hold out. usual_names_only: see `layouts.NAMES`."""
+    """Return the files in a folder or table.
+
+    Args:
+        split: That to hold out.
+        usual_names_only: See `layouts.NAMES`.
+    """
     folder, train = layouts.training_part(data, ["passages"], EXPECTED, NOT_A_CLASS, layouts.TABLES)
     heldout = layouts.find(folder, split, NOT_A_CLASS)
     if not heldout and not usual_names_only:
@@ -219,7 +232,8 @@ def _check_shards(paths: Sequence[Path], part: str) -> None:
 def _class_files(below: dict[Path, tuple[str, ...]]) -> Iterator[Row]:
     """Yield each file in PART/CLASS/, or if there are no such folders, each line of PART/CLASS.txt.
 
-    below: the components of each file's path below PART.
+    Args:
+        below: The components of each file's path below PART.
     """
     nested = any(len(names) > 1 for names in below.values())
     for path, (first, *rest) in below.items():
@@ -244,7 +258,11 @@ def _held_out(samples: list[Sample]) -> set[str]:
 
 
 def _held_out_groups(samples: list[Sample], table: Text, columns: Sequence[str]) -> set[str]:
-    """Like `_held_out`, but keep each group on one side. columns: those of the text and the group."""
+    """Like `_held_out`, but keep each group on one side.
+
+    Args:
+        columns: Those of the text and the group.
+    """
     label_of = dict(samples)
     rows = [
         (tables.as_text(text), labels.name_of(group, place, labels.MISSING))

@@ -51,7 +51,10 @@ def training_part(
 ) -> tuple[Path, Text]:
     """Return the folder of the data, and the files named train in it. Otherwise, return the only file with data.
 
-    names, about: as in `_home`. expected: for the DataError if there is neither. preferred: the suffixes of data files.
+    Args:
+        names, about: As in `_home`.
+        expected: For the DataError if there is neither.
+        preferred: The suffixes of data files.
     """
     if not data.exists():
         raise DataError(f"--data-dir {data} does not exist; {expected}")
@@ -76,9 +79,12 @@ def training_part(
 def scored_part(
     data: Path, names: Sequence[str], split: str | None, about: re.Pattern[str] = DOCUMENTATION
 ) -> tuple[Path, str, Text]:
-    """Return the folder, the name and the files of a split. names, about: as in `_home`.
+    """Return the folder, the name and the files of a split.
 
     The default is the first of valid, test and train that exists, or else all files, whose name is "".
+
+    Args:
+        names, about: As in `_home`.
     """
     training = _home(data, names, about)  # folders below that of the training split may hold other data sets
     folder = training[0] if training else data
@@ -112,12 +118,15 @@ def _is_called(text: Text, folder: Path, name: str) -> bool:
 def _home(
     data_dir: Path, names: Sequence[str], about: re.Pattern[str], split: str = "train"
 ) -> tuple[Path, Text] | None:
-    """Return the folder that holds the files of a split, and these files. about: as in `find`.
+    """Return the folder that holds the files of a split, and these files.
 
     Each level below `data_dir` is searched in turn, folders called one of `names` first.
 
     Data sets of the hub lie some folders deep: HUB/datasets--OWNER--NAME/snapshots/COMMIT/CONFIGURATION in its cache,
     and DIR/CONFIGURATION after a download to DIR. Raises DataError if several folders hold a text.
+
+    Args:
+        about: As in `find`.
     """
     level = [data_dir]
     for _ in range(LEVELS):
@@ -150,9 +159,12 @@ def contents(folder: Path) -> str:
 
 
 def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION) -> Text | None:
-    """Return a part of the text in this folder, or in a folder data in it. about: names of files to leave out.
+    """Return a part of the text in this folder, or in a folder data in it.
 
     Raises DataError if the files may be those of several texts, or of one text several times.
+
+    Args:
+        about: Names of files to leave out.
     """
     files = {base: [path for path in _entries(base) if path.is_file()] for base in (folder, folder / "data")}
     places = list(product(files, NAMES[part]))
@@ -181,7 +193,8 @@ def named(
 ) -> Text | None:
     """Like `find`, for the file, shards or folder with the first of these names, in any case.
 
-    like: the training text. A file of another kind, such as eval.txt beside train.csv, is then not a split.
+    Args:
+        like: The training text. A file of another kind, such as eval.txt beside train.csv, is then not a split.
     """
     for base, name in product((folder, folder / "data"), names):
         form = re.compile(rf"{re.escape(name)}(-\d+-of-[-\w]+)?", re.IGNORECASE)

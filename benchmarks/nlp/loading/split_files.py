@@ -15,9 +15,13 @@ from benchmarks.nlp.loading.texts import Text
 
 
 class SplitFiles(NamedTuple):
-    """data: the file or folder that the user gave. folder: the one in it that has the splits.
+    """The files of a run's training and held-out text.
 
-    heldout: None if a part of the training text is held out. split: the name of that split otherwise.
+    Attributes:
+        data: The file or folder that the user gave.
+        folder: The one in it that has the splits.
+        heldout: None if a part of the training text is held out.
+        split: The name of that split otherwise.
     """
 
     data: Path

@@ -22,10 +22,11 @@ CONTEXT = 2**10  # characters on each side of a cut that may affect the tokens a
 class Part(NamedTuple):
     """A line, a record or a stretch of a `WholeText`. Lines longer than `MAX_CHARACTERS` are cut into several parts.
 
-    begins, ends: whether this is the first or the last part of the line.
-    answers: for a conversation, the ranges of characters that are trained.
-    warnings: what is not used as the record at `place` means it.
-    context: for a stretch of a `WholeText`, the text before and after it.
+    Attributes:
+        begins, ends: Whether this is the first or the last part of the line.
+        answers: For a conversation, the ranges of characters that are trained.
+        warnings: What is not used as the record at `place` means it.
+        context: For a stretch of a `WholeText`, the text before and after it.
     """
 
     text: str

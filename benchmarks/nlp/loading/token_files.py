@@ -35,8 +35,16 @@ SAVE_SECONDS = 5.0  # between two saves of the progress: the work that an interr
 
 @dataclass(frozen=True)
 class Tokens:
-    """numbers: the tokens [N], mapped read-only; counts: how often each token of the vocabulary occurs; words: number
-    of words, separated by white space; lines: number of lines; tokenizer: its digest; tokenizer_file: a copy of it."""
+    """A tokenized text in the cache.
+
+    Attributes:
+        numbers: The tokens [N], mapped read-only.
+        counts: How often each token of the vocabulary occurs.
+        words: Number of words, separated by white space.
+        lines: Number of lines.
+        tokenizer: Its digest.
+        tokenizer_file: A copy of it.
+    """
 
     numbers: np.ndarray
     counts: np.ndarray
@@ -71,10 +79,11 @@ class Tokens:
 def load(text: Text, tokenizing: TokenizerSource, name: str, verify: bool = True) -> Tokens:
     """Return the tokens of `text`, mapped from the cache. On a cache miss the text is tokenized first.
 
-    verify: compare the checksum of the cached tokens, which reads all of them, and not only their number.
-
     If several processes call this at once, one of them tokenizes and the others wait. Raises DataError if the text is
     damaged or the cache cannot be written.
+
+    Args:
+        verify: Compare the checksum of the cached tokens, which reads all of them, and not only their number.
     """
     folder = cache_folder("tokens") / f"{name}-{key_of((FORMAT, text.state(), tokenizing.state()))}"
     return load_or_create(

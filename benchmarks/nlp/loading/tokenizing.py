@@ -44,8 +44,9 @@ TOKEN = ANSWER - 1  # the bits of the token itself
 class Encoder:
     """Encodes the parts of a text by a tokenizer of the `tokenizers` library.
 
-    vocabulary: tokens are numbered below it (some tokenizers leave numbers unused); digest: the SHA-256 of the
-    tokenizer.
+    Attributes:
+        vocabulary: Tokens are numbered below it (some tokenizers leave numbers unused).
+        digest: The SHA-256 of the tokenizer.
     """
 
     def __init__(self, tokenizer: tokenizers.Tokenizer) -> None:
@@ -129,8 +130,9 @@ class ChatEncoder(Encoder):
 class TrainedTokenizer:
     """Byte-level BPE with `vocabulary` tokens, trained on `text` once and then kept in the cache.
 
-    model_type: that of a model of transformers, which may prescribe how words are split.
-    by_lines: see `TokenizerSource`.
+    Attributes:
+        model_type: That of a model of transformers, which may prescribe how words are split.
+        by_lines: See `TokenizerSource`.
     """
 
     text: Text
@@ -185,9 +187,12 @@ class TrainedTokenizer:
 class ExistingTokenizer:
     """An existing tokenizer.
 
-    place: a tokenizer.json, a folder that holds one or any tokenizer that transformers reads, or a name on the hub.
-    may_fetch: whether this learner may download it. marks_answers: see `ChatEncoder`. adds_line_ends: whether
-    `_add_line_ends` may change it, which suits only new weights. by_lines: see `TokenizerSource`.
+    Attributes:
+        place: A tokenizer.json, a folder that holds one or any tokenizer that transformers reads, or a name on the hub.
+        may_fetch: Whether this learner may download it.
+        marks_answers: See `ChatEncoder`.
+        adds_line_ends: Whether `_add_line_ends` may change it, which suits only new weights.
+        by_lines: See `TokenizerSource`.
     """
 
     place: str
@@ -231,7 +236,11 @@ class ExistingTokenizer:
 
 @dataclass(frozen=True)
 class SavedTokenizer:
-    """The tokenizer that a run has saved in `folder`, exactly as it was used. marks_answers: see `ChatEncoder`."""
+    """The tokenizer that a run has saved in `folder`, exactly as it was used.
+
+    Attributes:
+        marks_answers: See `ChatEncoder`.
+    """
 
     folder: Path
     marks_answers: bool = False

@@ -33,8 +33,9 @@ Maker = Callable[[], nn.Module]  # returns a new model, whose weights depend on 
 class CommonOptions(lora.Tuning):
     """Options of all models, except that `pretrained` and `lora_rank` are for hf: models only.
 
-    base_dtype: the type of the weights that LoRA freezes. Trained weights are always float32.
-    activation_checkpointing: recompute activations in the backward pass, to save memory.
+    Attributes:
+        base_dtype: The type of the weights that LoRA freezes. Trained weights are always float32.
+        activation_checkpointing: Recompute activations in the backward pass, to save memory.
     """
 
     layer_norm_init: Literal["normal", "ones"] | None = None  # None: the model's default
@@ -51,8 +52,10 @@ class CommonOptions(lora.Tuning):
 def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], may_fetch: bool = True) -> Maker:
     """Return a function that makes the model with this name and these options, for blocks of up to `positions` tokens.
 
-    may_fetch: whether `hf:` models may be downloaded from the hub. Raises RecipeError for an unknown name, and for an
-    unknown or invalid option.
+    Raises RecipeError for an unknown name, and for an unknown or invalid option.
+
+    Args:
+        may_fetch: Whether `hf:` models may be downloaded from the hub.
     """
     common = _common(options)
     others = {key: value for key, value in options.items() if key not in CommonOptions.model_fields}

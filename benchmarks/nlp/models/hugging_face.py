@@ -81,7 +81,11 @@ def saved_config(folder: Path) -> PretrainedConfig:
 
 
 def saved_model(kind: str, folder: Path) -> nn.Module:
-    """Return the model of a run's config.json, with new weights. kind: an Auto class of transformers."""
+    """Return the model of a run's config.json, with new weights.
+
+    Args:
+        kind: An Auto class of transformers.
+    """
     config = saved_config(folder)
     try:
         return getattr(_transformers(), kind).from_config(config, dtype=torch.float32, trust_remote_code=False).float()
@@ -171,7 +175,10 @@ def checkpoint_activations(model: Any) -> None:
 def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: bool) -> Any:
     """Return the tokenizer of a pretrained encoder. It truncates to `length`, by default to what the model takes.
 
-    option: the name of `length` in data_options. Raises RecipeError if the model is no encoder, or takes fewer tokens.
+    Raises RecipeError if the model is no encoder, or takes fewer tokens.
+
+    Args:
+        option: The name of `length` in data_options.
     """
     config = _read("AutoConfig", name, may_fetch)
     tokenizer = tokenizer_of(name, may_fetch)

@@ -23,7 +23,8 @@ EPSILON = 1e-12  # of the LayerNorms
 class Shape(Options):
     """The size of a model. The defaults are the paper's: 50,396,360 parameters with 28,996 tokens and 256 positions.
 
-    init_std: standard deviation of the initial weights, except those of queries, keys and values.
+    Attributes:
+        init_std: Standard deviation of the initial weights, except those of queries, keys and values.
     """
 
     width: int = Field(410, gt=0)

@@ -23,7 +23,11 @@ MIN_DENSITY = 1e-7  # where the axis begins
 
 
 def contours(panels: Mapping[str, Sequence[Point]], places: Mapping[str, tuple[float, float]] | None = None) -> Figure:
-    """Draw the loss on a plane: a panel for each title, all on one logarithmic scale. places: marked and named."""
+    """Draw the loss on a plane: a panel for each title, all on one logarithmic scale.
+
+    Args:
+        places: The points to mark and name.
+    """
     figure, grid = _panels(len(panels))
     positive = np.concatenate([[p["loss"] for p in points if p["loss"] > 0] for points in panels.values()])
     if not len(positive):

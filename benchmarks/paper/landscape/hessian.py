@@ -19,10 +19,11 @@ from benchmarks.paper.landscape.lanczos import Product, Ritz, lanczos
 class Extremes:
     """The extreme eigenvalues of a Hessian.
 
-    top: the largest eigenvalues, descending.
-    smallest: the smallest eigenvalue.
-    error: a bound on the distance of each of these values to an eigenvalue.
-    products: the number of Hessian-vector products that were computed.
+    Attributes:
+        top: The largest eigenvalues, descending.
+        smallest: The smallest eigenvalue.
+        error: A bound on the distance of each of these values to an eigenvalue.
+        products: The number of Hessian-vector products that were computed.
     """
 
     top: list[float]

@@ -16,9 +16,10 @@ INVARIANT = 1e-10  # relative to A: if the remainder is smaller, the Krylov spac
 class Ritz:
     """Ritz values: the eigenvalues of the tridiagonal matrix. Those at both ends converge first to eigenvalues of A.
 
-    values: ascending.
-    errors: for each value, a bound on its distance to an eigenvalue of A.
-    weights: for each value, the squared component of the (normalized) starting vector along its Ritz vector.
+    Attributes:
+        values: The Ritz values, in ascending order.
+        errors: For each value, a bound on its distance to an eigenvalue of A.
+        weights: For each value, the squared component of the (normalized) starting vector along its Ritz vector.
     """
 
     values: np.ndarray

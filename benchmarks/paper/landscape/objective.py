@@ -18,10 +18,14 @@ Batch = tuple[Tensor, ...]
 class Objective:
     """L(w) = mean over the samples of `batches`, for flat weights w [numel] in the layout of `parameters`.
 
-    loss: returns the model's mean loss on a batch. The model stays in its current mode (train or eval).
-    dimension: the number of weights, without padding.
-    buffers: BatchNorm's running statistics.
     Returned vectors are float64, and 0 in the padding of the layout.
+
+    Args:
+        loss: Returns the model's mean loss on a batch. The model stays in its current mode (train or eval).
+
+    Attributes:
+        dimension: The number of weights, without padding.
+        buffers: BatchNorm's running statistics.
     """
 
     def __init__(self, model: nn.Module, loss: Callable[[Batch], Tensor], batches: Sequence[Batch]) -> None:

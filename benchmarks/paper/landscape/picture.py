@@ -18,7 +18,12 @@ from horovod_dpsgd.training.storage.checkpoint import Manifest
 
 
 def _option(default: float | None, means: str, least: int | None = 1) -> Any:
-    """Declare an option. means: its help text. least: the minimum of an integer; None for any positive number."""
+    """Declare an option.
+
+    Args:
+        means: Its help text.
+        least: The minimum of an integer; None for any positive number.
+    """
     return field(default=default, metadata={"means": means, "least": least})
 
 

@@ -27,8 +27,9 @@ from horovod_dpsgd.job.seeds import generator
 class Smoothed(NamedTuple):
     """Monte Carlo estimates of L~ and its gradient at a point, with standard errors (NaN for a single pair of draws).
 
-    gradient_error: the square root of the expected |gradient - true gradient|^2.
-    steepest: the largest gradient norm of L at the points drawn, a lower bound of G.
+    Attributes:
+        gradient_error: The square root of the expected |gradient - true gradient|^2.
+        steepest: The largest gradient norm of L at the points drawn, a lower bound of G.
     """
 
     loss: float
@@ -119,7 +120,11 @@ def _mean_gradient(objective: Objective, w: Tensor, sigma: float, pairs: int, se
 
 
 def _draws(objective: Objective, sigma: float, pairs: int, seed: int, fresh: bool = False) -> Iterator[Tensor]:
-    """Yield `pairs` vectors d, the same for the same seed. fresh: draw from another random stream."""
+    """Yield `pairs` vectors d, the same for the same seed.
+
+    Args:
+        fresh: Draw from another random stream.
+    """
     numbers = generator("smoothing", seed, int(fresh))
     for _ in range(pairs):
         yield sigma * objective.gaussian(numbers)

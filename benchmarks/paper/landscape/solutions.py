@@ -32,7 +32,11 @@ Checkpoint = Manifest | ScriptCheckpoint  # of a fixed group, or of an elastic j
 
 @dataclass(frozen=True)
 class Run:
-    """A run with a solution. name: of its folder, which must be unique among the runs."""
+    """A run with a solution.
+
+    Attributes:
+        name: The name of its folder, which must be unique among the runs.
+    """
 
     name: str
     folder: Path
@@ -69,8 +73,9 @@ class Run:
 class Landscape:
     """The loss on training samples, as a function of the weights, and the runs of its task and model.
 
-    samples: number of training samples used; at_once: batch size. The model is in evaluation mode, and samples are not
-    augmented (Li et al. 2018).
+    Args:
+        samples: Number of training samples used.
+        at_once: Batch size. The model is in evaluation mode, and samples are not augmented (Li et al. 2018).
     """
 
     def __init__(self, runs: list[Run], task: Task, device: str, samples: int, at_once: int) -> None:
@@ -127,8 +132,11 @@ def open_runs(
 ) -> Landscape:
     """Return the landscape of the runs in these folders. Collective.
 
-    batch_size: default: that of a learner in the runs, which is known to fit into memory. Raises UserError, on all
-    learners, for folders without a run or a checkpoint, and for runs of different tasks or models.
+    Raises UserError, on all learners, for folders without a run or a checkpoint, and for runs of different tasks or
+    models.
+
+    Args:
+        batch_size: Default: that of a learner in the runs, which is known to fit into memory.
     """
     runs = [_open(folder, learners) for folder in folders]
     if len({run.name for run in runs}) < len(runs):

@@ -130,7 +130,11 @@ def _mass(probes: Sequence[tuple[np.ndarray, np.ndarray]], low: float, high: flo
 
 
 def extremes(picture: Picture, w: Tensor, top: int, tolerance: float = 1e-3) -> dict[str, Any]:
-    """Return the extreme eigenvalues at w; NaN if the loss is not finite. tolerance: as for `extreme_eigenvalues`."""
+    """Return the extreme eigenvalues at w; NaN if the loss is not finite.
+
+    Args:
+        tolerance: As for `extreme_eigenvalues`.
+    """
     objective = picture.objective
     options = picture.options
     start = objective.gaussian(generator("eigenvalues", options.seed)).to(objective.parameters.dtype)

@@ -72,7 +72,11 @@ class Curvature(Contour):
 
 
 class ThroughSolutions(Picture):
-    """The loss on a line or plane through the solutions. states: of each its weights, then its BatchNorm statistics."""
+    """The loss on a line or plane through the solutions.
+
+    Attributes:
+        states: For each solution, its weights, then its BatchNorm statistics.
+    """
 
     def __init__(self, landscape: Landscape, options: Options) -> None:
         super().__init__(landscape, options)

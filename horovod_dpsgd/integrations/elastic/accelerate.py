@@ -111,8 +111,10 @@ def end_pass(loader: Any) -> None:
 class TrainingLoader:
     """Wraps a prepared loader. Iterating over it ends when the job, not this learner, finishes the epoch.
 
-    passes: how often the script has iterated over it. Epochs that the job has finished yield nothing, so a new
-        learner's `for epoch in range(n)` ends with the others'. None for Trainer, which reads one continuous stream.
+    Args:
+        passes: How often the script has iterated over it. Epochs that the job has finished yield nothing, so a new
+            learner's `for epoch in range(n)` ends with the others'. None for Trainer, which reads one continuous
+            stream.
     """
 
     def __init__(self, loader: Any, accelerator: Any, passes: int | None) -> None:

@@ -148,7 +148,10 @@ class _JobFlow(DefaultFlowCallback):
     """Schedules logging, evaluation and saving by the job's step, instead of this learner's.
 
     Its state dict lets a new learner stop together with the others, load the best checkpoint, and report all logs.
-    own_steps: this learner's steps since it last logged. is_asked_to_save: whether any learner has received a signal.
+
+    Attributes:
+        own_steps: This learner's steps since it last logged.
+        is_asked_to_save: Whether any learner has received a signal.
     """
 
     def __init__(self, trainer: ElasticTrainer, steps_per_epoch: int) -> None:

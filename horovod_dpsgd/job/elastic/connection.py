@@ -46,8 +46,9 @@ class Connection:
 
     One coroutine may write while another reads. Both raise OSError once the connection is broken.
 
-    silent: seconds since the last received byte. The owner increases it as time passes.
-    received: all bytes so far.
+    Attributes:
+        silent: Seconds since the last received byte. The owner increases it as time passes.
+        received: All bytes so far.
     """
 
     def __init__(self, connection: socket.socket) -> None:

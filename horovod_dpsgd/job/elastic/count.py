@@ -17,8 +17,10 @@ class BatchCount:
     Only a place's learner increments its count. So the highest known count is right in any order of messages, and the
     batches of a dead learner stay counted. Counts from an earlier origin are ignored.
 
-    stops: the steps at which the script may take a mean. No learner jumps over one while others could be waiting there.
-    saved_for: the value of `Status.saves` at the last save that this learner has taken part in.
+    Attributes:
+        stops: The steps at which the script may take a mean. No learner jumps over one while others could be waiting
+            there.
+        saved_for: The value of `Status.saves` at the last save that this learner has taken part in.
     """
 
     def __init__(self, network: Network) -> None:

@@ -21,7 +21,11 @@ class EventLog:
         self._has_warned = False
 
     def write(self, event: str, status: Status, **details: Any) -> None:
-        """status: of this learner. A file that cannot be written does not stop training."""
+        """Append an event. A file that cannot be written does not stop training.
+
+        Args:
+            status: This learner's status.
+        """
         if not self._path:
             return
         line = {"event": event, "time": time.time(), "job": self.job, "host": status.host, "rank": status.place}

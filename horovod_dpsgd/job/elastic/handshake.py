@@ -53,9 +53,12 @@ class Handshake:
         self._transcript = b""
 
     async def authenticate(self, encrypt: bool | None = None) -> None:
-        """Raises Refused for another version, secret or `encrypt`, and ConnectionError for another program.
+        """Prove that both sides know the job's secret.
 
-        encrypt: whether to use TLS, unless the connection stays within this host. None: as the listener's job does.
+        Raises Refused for another version, secret or `encrypt`, and ConnectionError for another program.
+
+        Args:
+            encrypt: Whether to use TLS, unless the connection stays within this host. None: as the listener's job does.
         """
         await self._exchange_nonces()
         encrypt = encrypt and bool(self._secret)

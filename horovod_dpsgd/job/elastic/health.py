@@ -94,7 +94,8 @@ def survey(tensors: Iterable[Tensor]) -> Survey:
 class Health:
     """Makes the transitions of `Status.weights`.
 
-    outdated_since: the last step of the job that outdated weights have followed.
+    Attributes:
+        outdated_since: The last step of the job that outdated weights have followed.
     """
 
     def __init__(self, network: Network) -> None:
@@ -125,7 +126,11 @@ class Health:
             self._network.announce(weights=state)
 
     def check(self, now: Survey, buffers: Survey | None = None) -> bool:
-        """Return whether the weights may be sent. buffers: are given for a mean, which precedes the step's exchange."""
+        """Return whether the weights may be sent.
+
+        Args:
+            buffers: The model's buffers. They are given for a mean, which precedes the step's exchange.
+        """
         status = self._network.status
         usual = max(self._weights.largest, 1)
         if status.has_diverged:

@@ -37,9 +37,10 @@ def refuse(what: str, instead: str = "see docs/elastic.md") -> NoReturn:
 class Leader:
     """A rank's access to the job, through the leader of its learner. Creating it and `call` are collective.
 
-    membership: exists only on the leader itself.
-    stage, training: this learner's stage, and the places of all that train, as of the last `call`. Unlike the
-        network's, they are equal on all ranks.
+    Attributes:
+        membership: Exists only on the leader itself.
+        stage, training: This learner's stage, and the places of all that train, as of the last `call`. Unlike the
+            network's, they are equal on all ranks.
     """
 
     membership: Membership
@@ -80,7 +81,8 @@ class Leader:
 class ElasticLearners(Learners):
     """All ranks of all places, of which any may be empty. Rank k of a learner has the number place * K + k.
 
-    are_counterparts: whether these are only the ranks with this one's k. Their numbers are then the places.
+    Attributes:
+        are_counterparts: Whether these are only the ranks with this one's k. Their numbers are then the places.
     """
 
     leader: Leader = field(kw_only=True)

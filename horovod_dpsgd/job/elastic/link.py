@@ -21,8 +21,10 @@ MAX_HEADER = 2**26  # bytes
 class Message(NamedTuple):
     """What one learner sends to another.
 
-    header: anything that JSON can hold. payload: bytes [n] in host memory.
-    is_bulk: whether it is a long transfer over a slow link, which must leave room for others.
+    Attributes:
+        header: Anything that JSON can hold.
+        payload: Bytes [n] in host memory.
+        is_bulk: Whether it is a long transfer over a slow link, which must leave room for others.
     """
 
     header: Any
@@ -37,8 +39,9 @@ def new_bytes(size: int) -> Tensor:
 class Link(Connection):
     """A connection that carries messages, once the handshake is over.
 
-    message_end: the value of `received` at which the latest payload is complete.
-    used: set when the first payload travels in either direction, and at the latest when its owner closes it.
+    Attributes:
+        message_end: The value of `received` at which the latest payload is complete.
+        used: Set when the first payload travels in either direction, and at the latest when its owner closes it.
     """
 
     def __init__(self, connection: socket.socket) -> None:
@@ -55,7 +58,11 @@ class Link(Connection):
             await (self.write_gently if message.is_bulk else self.write)(message.payload.numpy().data)
 
     async def receive(self, allocate: Callable[[int], Tensor] = new_bytes) -> Message:
-        """Return the next message. allocate: returns memory for a payload of this many bytes."""
+        """Return the next message.
+
+        Args:
+            allocate: Returns memory for a payload of this many bytes.
+        """
         protocol, header_size, size = PREFIX.unpack(await self.read(PREFIX.size))
         if protocol != PROTOCOL or header_size > MAX_HEADER:
             raise Malformed("a message is malformed")

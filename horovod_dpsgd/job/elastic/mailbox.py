@@ -18,7 +18,8 @@ KEPT = 1024  # unread messages
 class PeerMailbox(Mailbox):
     """Carries dictionaries with these `fields`. One of type `bytes` travels in order with the weights, as a payload.
 
-    network: None on a follower, which sends and receives nothing.
+    Args:
+        network: None on a follower, which sends and receives nothing.
     """
 
     is_reliable = False

@@ -42,12 +42,13 @@ class MeanIndex(NamedTuple):
     Means of numbers that follow no mean of the weights, such as a loss in every step, are counted separately.
     Asynchronous learners take different numbers of them, which must not shift the means of the weights.
 
-    stop: the step after which the weights are averaged. An asynchronous job numbers its stops instead.
-    calls: how many means this stop has had, beginning with that of the weights.
-    end: in an asynchronous job, the step at which the last epoch or interval since that stop has ended. Learners
-        take different numbers of batches in it, and begin to count anew here.
-    batch: the number of the batch, since that stop or end, after which a metric such as the loss is averaged.
-    metrics: how many means have followed that batch.
+    Attributes:
+        stop: The step after which the weights are averaged. An asynchronous job numbers its stops instead.
+        calls: How many means this stop has had, beginning with that of the weights.
+        end: In an asynchronous job, the step at which the last epoch or interval since that stop has ended. Learners
+            take different numbers of batches in it, and begin to count anew here.
+        batch: The number of the batch, since that stop or end, after which a metric such as the loss is averaged.
+        metrics: How many means have followed that batch.
     """
 
     stop: int = 0
@@ -74,8 +75,9 @@ class MeanIndex(NamedTuple):
 class MeanResult(NamedTuple):
     """The result of `mean`.
 
-    tensor: the mean [n] of the learners at `places`. If there are none, it is this learner's own tensor.
-    members: the learners that have this mean. None for a mean of numbers that follows no mean of the weights.
+    Attributes:
+        tensor: The mean [n] of the learners at `places`. If there are none, it is this learner's own tensor.
+        members: The learners that have this mean. None for a mean of numbers that follows no mean of the weights.
     """
 
     tensor: Tensor
@@ -97,12 +99,13 @@ def mean(
 ) -> MeanResult:
     """Average with the learners that make the same call after the same step.
 
-    flatten: returns a new floating-point tensor [n] in host memory, which is overwritten. Called for each attempt.
-    counts: whether this learner's tensor is part of the mean. It receives the mean either way.
-    sizes: of the tensors in it, if it is to travel as codes (see `coded_mean`).
-    follows: None for weights. For numbers, the `places` of the last mean of the weights: learners that have evaluated
-        different models do not average their metrics.
-    has_fast_links: if all members pass True, it is sent exactly despite `sizes`.
+    Args:
+        flatten: Returns a new floating-point tensor [n] in host memory, which is overwritten. Called for each attempt.
+        counts: Whether this learner's tensor is part of the mean. It receives the mean either way.
+        sizes: The sizes of the tensors in it, if it is to travel as codes (see `coded_mean`).
+        follows: None for weights. For numbers, the `places` of the last mean of the weights: learners that have
+            evaluated different models do not average their metrics.
+        has_fast_links: If all members pass True, it is sent exactly despite `sizes`.
     """
     index = MeanIndex.last(network.status).next(is_of_weights=follows is None)
     call = _Call(network, index, flatten(), counts, str(follows) if index.calls else "metric", has_fast_links)
@@ -144,7 +147,11 @@ def _call_site() -> int:
 
 
 class _Call:
-    """One learner's part in one mean. members: what each learner has reported in the check-in, by place."""
+    """One learner's part in one mean.
+
+    Attributes:
+        members: What each learner has reported in the check-in, by place.
+    """
 
     def __init__(
         self, network: Network, index: MeanIndex, tensor: Tensor, counts: bool, kind: str, has_fast_links: bool = False

@@ -49,8 +49,9 @@ MAX_WARNINGS = 100  # so that unauthenticated clients cannot fill the log
 class Discovery(ABC):
     """The half of `Network` that finds other learners and admits them.
 
-    changed: guards all attributes, and is notified when a message is received or sent, or a link opens or closes.
-    answers: for each rendezvous address, the learners that it has listed last, or why it has not answered.
+    Attributes:
+        changed: Guards all attributes, and is notified when a message is received or sent, or a link opens or closes.
+        answers: For each rendezvous address, the learners that it has listed last, or why it has not answered.
     """
 
     def __init__(self, options: Options) -> None:

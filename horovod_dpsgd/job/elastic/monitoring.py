@@ -21,7 +21,8 @@ SHOWN_BYTES = 50_000  # the size from which it does
 class TrainingMonitor:
     """Measures how fast a learner trains, and how long ago it has averaged. Warns once if that is long.
 
-    local_steps: the batches between two averages.
+    Attributes:
+        local_steps: The batches between two averages.
     """
 
     def __init__(self) -> None:
@@ -88,7 +89,11 @@ class ProgressOfOthers:
 
 
 class DownloadMonitor:
-    """Shows the progress of a long transfer from `peers`. expected: its bytes, if it has several messages."""
+    """Shows the progress of a long transfer from `peers`.
+
+    Args:
+        expected: The bytes of the whole transfer, if it has several messages.
+    """
 
     def __init__(self, what: str, peers: Iterable[Peer], expected: float) -> None:
         self._what = what

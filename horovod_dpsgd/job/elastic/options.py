@@ -42,20 +42,24 @@ def family_of(ip_address: str) -> socket.AddressFamily:
 class Options:
     """The settings of an elastic learner. Each of the first fields is the variable DPSGD_ + its name in capitals.
 
-    meet: where new learners find the others. listen: the only IP address at which this learner listens.
-    job: a name. Learners of another name, or of another number of places, are refused.
-    places: how many learners there can be. place: this one's; None for the lowest that is free.
-    min_learners: how many it takes to begin a job. One is enough to continue it.
-    quorum: with fewer learners than this a part of the job waits, and then fails.
-    silence: seconds without a byte from a learner, after which it counts as dead.
-    done: a file that exists once the job has ended, so that a latecomer does not begin it again.
-    advertise: the name or address at which others reach this learner, if not `listen`. ports: it listens on one.
-    secret: what learners prove to each other; empty if anybody may join. It may come from DPSGD_SECRET_FILE.
-    encrypt: whether links between hosts use TLS, if there is a secret.
-
     The other fields follow from these variables.
-    published: for each of `ports`, the number under which other hosts reach it; empty if they are the same.
-    has_default_job, has_default_address: whether DPSGD_JOB and DPSGD_LISTEN are unset, so that both may change.
+
+    Attributes:
+        meet: Where new learners find the others.
+        listen: The only IP address at which this learner listens.
+        job: A name. Learners of another name, or of another number of places, are refused.
+        places: How many learners there can be.
+        place: This learner's place; None for the lowest that is free.
+        min_learners: How many it takes to begin a job. One is enough to continue it.
+        quorum: With fewer learners than this a part of the job waits, and then fails.
+        silence: Seconds without a byte from a learner, after which it counts as dead.
+        done: A file that exists once the job has ended, so that a latecomer does not begin it again.
+        advertise: The name or address at which others reach this learner, if not `listen`.
+        ports: The ports, of which it listens on one.
+        secret: What learners prove to each other; empty if anybody may join. It may come from DPSGD_SECRET_FILE.
+        encrypt: Whether links between hosts use TLS, if there is a secret.
+        published: For each of `ports`, the number under which other hosts reach it; empty if they are the same.
+        has_default_job, has_default_address: Whether DPSGD_JOB and DPSGD_LISTEN are unset, so that both may change.
     """
 
     meet: Sequence[Address]

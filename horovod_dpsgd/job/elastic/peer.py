@@ -51,28 +51,34 @@ class Status(NamedTuple):
     Steps, saves and means are agreed on through this one record, and not by messages of their own, because it holds a
     state instead of an event: whoever joins or reconnects needs only the newest, and a lost message needs no repair.
 
-    born: when it started. If two new learners want the same place, the older one gets it.
-    sent: for each kind of swap, the last index for which it has sent all that it ever will (see `swap`).
-    waited: the seconds for which it has been waiting for others.
-    waits_for: the places of those learners. speed, batch_speed: its recent steps and own batches per second.
-    checkpoint: the last one that it knows of, with "step", "path", "host" and "time" in seconds since the epoch.
-    batches: in an asynchronous job, how many were trained at each place (see `count`).
-    link_kbits: in such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
-    compute: the median seconds of its steps, without waiting.
-    is_first, weights: see `writer` and `health`. record: the name of its `records.Record`.
-    writer_error: the step and a checksum of the last exception in writing. The checksum is 0 after a later success.
-    run_id: the time at which its group started training. A partition keeps it.
-    trained: the number of batches that its state was trained on, by all learners.
-    generation: 1 if it has begun the job, or else one more than that of any learner it has joined. 0 until it trains.
-    is_unlinked: whether it has waited in vain for a link to some learner. Others then take their places first.
-    resumed: the step of its checkpoint, if that was ahead of the job.
-    save_at: in a synchronous job, the step at which it asks for a checkpoint.
-    saves: in an asynchronous job, how many requests for a checkpoint it has made or heard of (see `count`).
-    local_saves: the same for requests that every learner save its own state, in any job.
-    receives: the progress of a long transfer, in words.
-    distance: from the partner of its last average, relative to the weights. unaveraged: the seconds since then.
-    means: the results of the means before the job began. offer: its numbers for the next of them.
-    config: how its script is configured, for learners that cannot know; "" if it does not know, None until it says.
+    Attributes:
+        born: When it started. If two new learners want the same place, the older one gets it.
+        sent: For each kind of swap, the last index for which it has sent all that it ever will (see `swap`).
+        waited: The seconds for which it has been waiting for others.
+        waits_for: The places of those learners.
+        speed, batch_speed: Its recent steps and own batches per second.
+        checkpoint: The last one that it knows of, with "step", "path", "host" and "time" in seconds since the epoch.
+        batches: In an asynchronous job, how many were trained at each place (see `count`).
+        link_kbits: In such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
+        compute: The median seconds of its steps, without waiting.
+        is_first, weights: See `writer` and `health`.
+        record: The name of its `records.Record`.
+        writer_error: The step and a checksum of the last exception in writing. The checksum is 0 after a later success.
+        run_id: The time at which its group started training. A partition keeps it.
+        trained: The number of batches that its state was trained on, by all learners.
+        generation: 1 if it has begun the job, or else one more than that of any learner it has joined. 0 until it
+            trains.
+        is_unlinked: Whether it has waited in vain for a link to some learner. Others then take their places first.
+        resumed: The step of its checkpoint, if that was ahead of the job.
+        save_at: In a synchronous job, the step at which it asks for a checkpoint.
+        saves: In an asynchronous job, how many requests for a checkpoint it has made or heard of (see `count`).
+        local_saves: The same for requests that every learner save its own state, in any job.
+        receives: The progress of a long transfer, in words.
+        distance: The distance from the partner of its last average, relative to the weights.
+        unaveraged: The seconds since that average.
+        means: The results of the means before the job began.
+        offer: Its numbers for the next of them.
+        config: How its script is configured, for learners that cannot know; "" if it does not know, None until it says.
     """
 
     born: int
@@ -173,9 +179,11 @@ class Outbox:
 class Peer:
     """A learner that this one has a link to. After a broken link the same learner is a new `Peer`.
 
-    link: the main connection. urgent: the outbox of the other one, which is made a few round trips later.
-    inbox: the messages that have come, by their tags. It and `status` are guarded by `changed`.
-    last_posted: by a tag's first element, the last such tag that was posted.
+    Attributes:
+        link: The main connection.
+        urgent: The outbox of the other one, which is made a few round trips later.
+        inbox: The messages that have come, by their tags. It and `status` are guarded by `changed`.
+        last_posted: By a tag's first element, the last such tag that was posted.
     """
 
     def __init__(self, address: Address, outbox: Outbox, status: Status, changed: threading.Condition) -> None:
@@ -219,7 +227,8 @@ class Peer:
     def send_status(self, status: Status, with_tables: bool = True) -> None:
         """Send what has changed in this learner's status, over both connections. Call it with `changed` held.
 
-        with_tables: whether to update `batches` and `link_kbits` too, which have an entry for every place.
+        Args:
+            with_tables: Whether to update `batches` and `link_kbits` too, which have an entry for every place.
         """
         if not with_tables and (known := self._outbox.status) and known.run_id == status.run_id:
             status = status._replace(batches=known.batches, link_kbits=known.link_kbits)

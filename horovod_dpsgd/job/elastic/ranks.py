@@ -98,9 +98,13 @@ def _tensor(data: np.ndarray, dtype: torch.dtype, shape: tuple[int, ...]) -> Ten
 class Ranks:
     """The ranks of this learner. Creating it is collective among them, and so are its methods.
 
-    group: their connection by `torch.distributed`. background: the pipes for the threads of the exchange.
-    stall_timeout: seconds for which the leader waits for a follower. Followers wait for the leader without a limit,
-        because it may be waiting for other learners.
+    Args:
+        group: Their connection by `torch.distributed`.
+
+    Attributes:
+        background: The pipes for the threads of the exchange.
+        stall_timeout: Seconds for which the leader waits for a follower. Followers wait for the leader without a limit,
+            because it may be waiting for other learners.
     """
 
     def __init__(self, group: Learners) -> None:

@@ -39,8 +39,9 @@ def create_file() -> str:
 class Record:
     """Reads and writes the entries of one learner.
 
-    name: the file's path and the learner's ID, as in DPSGD_RECORD. A name that refers to no launcher on this host gives
-        a record that stays empty, so a peer cannot make this process read any other file.
+    Args:
+        name: The file's path and the learner's ID, as in DPSGD_RECORD. A name that refers to no launcher on this host
+            gives a record that stays empty, so a peer cannot make this process read any other file.
     """
 
     def __init__(self, name: str) -> None:

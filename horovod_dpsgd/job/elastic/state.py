@@ -71,7 +71,11 @@ def unpack(message: Message) -> Any:
 
 
 def _value_of(outline: Any, rest: list[Tensor]) -> Any:
-    """Invert `_outline`. rest: holds the bytes that no tensor has taken yet."""
+    """Invert `_outline`.
+
+    Args:
+        rest: Holds the bytes that no tensor has taken yet.
+    """
     if not isinstance(outline, list):
         return outline
     name, content = outline

@@ -67,7 +67,9 @@ class Round:
 class Swap(Round):
     """Starts to send `tensor` [n], in host memory, to those of `places` that train. It must not change until `wait`.
 
-    shares: by place, how much this learner would take of that one's tensor. `wait` lowers each to the partner's own.
+    Args:
+        shares: By place, how much this learner would take of that one's tensor. `wait` lowers each to the partner's
+            own.
     """
 
     def __init__(

@@ -42,11 +42,12 @@ CURRENT = 3
 class Tolerances(NamedTuple):
     """The numbers of steps by which learners may differ.
 
-    overrun: how far a learner may train beyond the last step of another, as when a script stops by the clock.
-    run_lead: how far a younger run must be ahead to prevail. Heartbeats take time, so without this margin two groups
-        that began together would each see itself ahead.
-    donor_spread: how far apart the learners may be that each send a part of the coded weights to a newcomer.
-    absence: how far the job may advance while a learner does not average, before its weights are outdated.
+    Attributes:
+        overrun: How far a learner may train beyond the last step of another, as when a script stops by the clock.
+        run_lead: How far a younger run must be ahead to prevail. Heartbeats take time, so without this margin two
+            groups that began together would each see itself ahead.
+        donor_spread: How far apart the learners may be that each send a part of the coded weights to a newcomer.
+        absence: How far the job may advance while a learner does not average, before its weights are outdated.
     """
 
     overrun: int = 0

@@ -35,10 +35,13 @@ class Candidate(NamedTuple):
 
 
 def choose_writer(members: Collection[Candidate], absent: Collection[Candidate] = (), quorum: int = 1) -> int | None:
-    """Return the place of the member that writes a mean, or None if none may. absent: the learners that lack the mean.
+    """Return the place of the member that writes a mean, or None if none may.
 
     The members need the quorum, and must outnumber the absent learners. Of two equal groups the one with more steps
     writes, and else the one with the better claim.
+
+    Args:
+        absent: The learners that lack the mean.
     """
 
     def priority(group: Collection[Candidate]) -> tuple[int, int, Candidate]:

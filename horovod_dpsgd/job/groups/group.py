@@ -52,9 +52,13 @@ class Group(ABC):
     Collective operations are paired by their order: all learners must start the same ones, in the same order. Their
     tensors must be contiguous, and have a type that the library can add: not one of 16 bits.
 
-    name: of the library, with its version. host: of this learner. node: equal on learners of one node only.
-    uses_mpi: MPI keeps the process of each learner until all have ended, and makes progress only while it is called.
-    device: where tensors have to be.
+    Attributes:
+        name: The name and version of the communication library.
+        host: The name of this learner's host.
+        node: A value that is equal only on the learners of one node.
+        uses_mpi: Whether the library is MPI, which keeps the process of each learner until all have ended, and makes
+            progress only while it is called.
+        device: Where tensors have to be.
     """
 
     name: str
@@ -80,7 +84,8 @@ class Group(ABC):
     def in_sequence(self, wait: Callable[[Done], None]) -> AbstractContextManager[Callable[[Done], None]]:
         """Yield the function to call after each of several operations, before computing with its result.
 
-        wait: returns when the operation that it is given is done.
+        Args:
+            wait: Returns when the operation that it is given is done.
         """
         return nullcontext(wait)
 
@@ -132,9 +137,12 @@ class Group(ABC):
         return False
 
     def gather(self, own: Tensor, wait: Callable[[Done], None], longest: int = 0) -> list[Any]:
-        """Return the objects of all learners, by rank. own: this learner's, `packed`. Collective.
+        """Return the objects of all learners, by rank. Collective.
 
-        wait: returns when the operation that it is given is done. longest: the largest size of `own`, if it is known.
+        Args:
+            own: This learner's object, `packed`.
+            wait: Returns when the operation that it is given is done.
+            longest: The largest size of `own`, if it is known.
         """
         if not longest:
             size = torch.tensor([len(own)], device="cpu")

@@ -82,7 +82,8 @@ def _free_closed() -> None:
 class MPIGroup(Group):
     """The learners of `world`, a communicator of this library's own.
 
-    local: a split of `world` into the learners that can read each other's memory.
+    Args:
+        local: A split of `world` into the learners that can read each other's memory.
     """
 
     uses_mpi = True

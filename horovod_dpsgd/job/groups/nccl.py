@@ -24,7 +24,11 @@ class NcclGroup(TorchGroup):
     """NCCL pairs operations by their order alone, and runs those of a communicator one after the other."""
 
     def __init__(self, parent: Group, store: distributed.Store, device: torch.device, peers: int = 0) -> None:
-        """Connect the GPUs of a group's learners. Collective. peers: with how many this learner will swap tensors."""
+        """Connect the GPUs of a group's learners. Collective.
+
+        Args:
+            peers: With how many this learner will swap tensors.
+        """
         notices = parent.notices if isinstance(parent, TorchGroup) else None
         super().__init__(store, parent.rank, parent.size, device, notices, peers)
         self._parent = parent
@@ -99,7 +103,8 @@ def takes_nccl(group: Group, device: torch.device) -> bool:
 def duplicate_for(group: Group, device: torch.device, otherwise: Group | None = None) -> Group:
     """Return a duplicate of a group that takes tensors on `device`, or else one for host memory. Collective.
 
-    otherwise: the group to use for host memory, instead of a new one.
+    Args:
+        otherwise: The group to use for host memory, instead of a new one.
     """
     if takes_nccl(group, device):
         return NcclGroup(group, cast(TorchGroup, group).new_store(0), device)

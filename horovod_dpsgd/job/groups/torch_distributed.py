@@ -103,9 +103,13 @@ class StoreMailbox(Mailbox):
 class TorchGroup(Group):
     """Learners that rendezvous in a store, under keys that nobody has used before. Making one is collective.
 
-    messages: gloo's connections, or NCCL's. notices: the part of the store that all groups of the job share.
-    numbers: for the names of mailboxes and groups, and for tags. All members must take them in the same order.
-    peers: see `process_groups.backend`.
+    Args:
+        notices: The part of the store that all groups of the job share.
+        peers: See `process_groups.backend`.
+
+    Attributes:
+        messages: Gloo's connections, or NCCL's.
+        numbers: For the names of mailboxes and groups, and for tags. All members must take them in the same order.
     """
 
     def __init__(
@@ -220,9 +224,12 @@ class TorchGroup(Group):
 
 
 def can_use_nccl(group: Group, device: torch.device | None) -> bool:
-    """Return whether each learner has a GPU of its own, which NCCL needs. Collective. device: this learner's, if any.
+    """Return whether each learner has a GPU of its own, which NCCL needs. Collective.
 
     Counting GPUs is not enough: a launcher may show each process a single one.
+
+    Args:
+        device: This learner's GPU, if any.
     """
     gpu = None
     if device is not None and distributed.is_nccl_available():

@@ -41,9 +41,11 @@ DISK_ERROR = "{} cannot be read. Check the disk, and try again: {}"
 class CheckpointFolder:
     """Finds, writes and deletes the checkpoints in one folder, which other learners may or may not share.
 
-    job: a name that is saved in each file, and that only the learners of this job have.
-    learner: this one's number. min_learners: see `local_files.to_resume_from`.
-    keep: how many means stay, or local files of each learner (0: all).
+    Args:
+        job: A name that is saved in each file, and that only the learners of this job have.
+        learner: This learner's number.
+        min_learners: See `local_files.to_resume_from`.
+        keep: How many means stay, or local files of each learner (0: all).
     """
 
     def __init__(self, path: Path, job: str, learner: int = 0, min_learners: int = 1, keep: int = 2) -> None:
@@ -92,7 +94,11 @@ class CheckpointFolder:
         return state
 
     def _choose(self, newest: Path, by_learner: dict[int, Path]) -> list[Path]:
-        """Return the files that this learner loads. by_learner: the local checkpoints, unless `newest` is a mean."""
+        """Return the files that this learner loads.
+
+        Args:
+            by_learner: The local checkpoints, unless `newest` is a mean.
+        """
         if not by_learner:
             return [newest]
         files = local_files.saved_with(newest, by_learner.values())

@@ -20,7 +20,11 @@ TOGETHER = 20  # steps. Learners do not wait for each other, so the files of one
 
 
 def file_name(learner: int | str, count: int) -> str:
-    """count: grows with the training."""
+    """Return the name of a local checkpoint.
+
+    Args:
+        count: A number that grows with the training.
+    """
     return f"learner-{learner}-{count:012d}.pt"
 
 
@@ -49,9 +53,12 @@ def saved_with(newest: Path, paths: Iterable[Path]) -> list[Path]:
 
 
 def to_resume_from(files: list[Path], own: Path | None, min_learners: int) -> list[Path]:
-    """Return the files whose mean a learner resumes from. min_learners: how many are sure to resume together.
+    """Return the files whose mean a learner resumes from.
 
     That is its own file, unless the others' might stay unused: a job must not take over the noise of a few learners.
+
+    Args:
+        min_learners: How many are sure to resume together.
     """
     return [own] if own and own in files and len(files) <= min_learners else files
 

@@ -17,9 +17,11 @@ from horovod_dpsgd.script.observer import StepObserver
 class RuntimeChecks:
     """The checks of one optimizer. Creating one is collective.
 
-    exchanged: returns the parameters of all optimizers. refuse: raises ValueError with a message, on all learners.
-    is_first: whether the model has no other optimizer yet. Only the first warns about the model as a whole.
-    job_rank: the rank among all processes. With a sharded model, each group of replicas has a learner 0.
+    Args:
+        exchanged: Returns the parameters of all optimizers.
+        refuse: Raises ValueError with a message, on all learners.
+        is_first: Whether the model has no other optimizer yet. Only the first warns about the model as a whole.
+        job_rank: The rank among all processes. With a sharded model, each group of replicas has a learner 0.
     """
 
     def __init__(

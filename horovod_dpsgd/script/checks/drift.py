@@ -31,7 +31,8 @@ MARGIN = 10  # and exceeds that of the most similar exchanged tensor by this fac
 class DriftCheck(StepObserver):
     """Warns once if unexchanged weights drift apart. Creating and closing one is collective.
 
-    exchanged: returns the parameters of all optimizers.
+    Args:
+        exchanged: Returns the parameters of all optimizers.
     """
 
     def __init__(self, algorithm: Decentralized, exchanged: Callable[[], Iterable[Tensor]], is_enabled: bool) -> None:
@@ -89,7 +90,11 @@ class DriftCheck(StepObserver):
             self._mailbox.send({"step": self._due, "pairs": pairs}, training[0])
 
     def _compare(self, own: dict[str, Tensor], pairs: list[dict[str, list[float]]]) -> None:
-        """pairs: the sender's samples of an unexchanged tensor and, if there is one, of the most similar exchanged."""
+        """Compare the samples of another learner with `own`, to find tensors that drift.
+
+        Args:
+            pairs: The sender's samples of an unexchanged tensor and, if there is one, of the most similar exchanged.
+        """
         named = dict(self._algorithm.model.named_parameters())
         drifting = []
         sizes = {name: len(sample) for name, sample in own.items() if name in named}

@@ -29,7 +29,8 @@ WARNINGS = (
 class ErasedAverageCheck(StepObserver):
     """Watches a series of averages now and then, which ends as soon as no tensor is under suspicion: usually at once.
 
-    refuse: raises ValueError with a message, on all learners.
+    Args:
+        refuse: Raises ValueError with a message, on all learners.
     """
 
     def __init__(self, algorithm: Decentralized, refuse: Callable[[str], None]) -> None:

@@ -17,7 +17,8 @@ MIN_CHANGE = 1e-5  # relative. Merging an adapter and unmerging it again leaves 
 class FrozenBase:
     """Restores a small base. Of a large one it compares a sample, since writes to `.data` leave no other trace.
 
-    changed: the tensors that a block has changed, by name, each with its sample from before.
+    Attributes:
+        changed: The tensors that a block has changed, by name, each with its sample from before.
     """
 
     def __init__(self) -> None:

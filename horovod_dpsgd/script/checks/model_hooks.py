@@ -18,9 +18,13 @@ MIN_EVAL_INTERVAL = 3  # steps. More frequent passes in evaluation mode are part
 class ModelUsage:
     """What a script has done with the model of an algorithm.
 
-    outermost: the model, or the DistributedDataParallel around it. steps: taken in this process.
-    checkpoint_at: the value of `steps` when the script last took the optimizer's state.
-    before_training: called before each forward pass of training, with whether DDP would synchronize its gradients.
+    Args:
+        before_training: Called before each forward pass of training, with whether DDP would synchronize its gradients.
+
+    Attributes:
+        outermost: The model, or the DistributedDataParallel around it.
+        steps: The steps taken in this process.
+        checkpoint_at: The value of `steps` when the script last took the optimizer's state.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, before_training: Callable[[bool], None]) -> None:

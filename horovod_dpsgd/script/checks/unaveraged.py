@@ -15,7 +15,11 @@ from horovod_dpsgd.script.warnings import listed, log
 
 
 class UnaveragedCheck:
-    """Warns once about each tensor that is not averaged. exchanged: returns the parameters of all optimizers."""
+    """Warns once about each tensor that is not averaged.
+
+    Args:
+        exchanged: Returns the parameters of all optimizers.
+    """
 
     def __init__(self, algorithm: Algorithm, exchanged: Callable[[], Iterable[Tensor]]) -> None:
         self._algorithm = algorithm

@@ -23,7 +23,10 @@ AVERAGE_GRADIENTS = {"DistributedDataParallel", "FullyShardedDataParallel", "Dee
 def check_arguments(optimizer: object, model: object, may_be_sharded: bool = False) -> bool:
     """Raise TypeError or ValueError unless each learner can train this model with this optimizer.
 
-    may_be_sharded: whether a learner can be several processes that work together. Returns whether the model is sharded.
+    Returns whether the model is sharded.
+
+    Args:
+        may_be_sharded: Whether a learner can be several processes that work together.
     """
     if not (hasattr(optimizer, "param_groups") and isinstance(model, nn.Module)):
         given = f"{type(optimizer).__name__} and {type(model).__name__}"

@@ -26,8 +26,12 @@ State = dict[str, Any]
 class Download:
     """Asks for another learner's version of the state `own`, and assembles the answers. It does not change `own`.
 
-    coded: the tensors that may travel as codes. keeps_large: whether to do without other large registered tensors.
-    wishes: what to ask `answer` for next, by the names of tensors. It is empty when all have arrived.
+    Args:
+        coded: The tensors that may travel as codes.
+        keeps_large: Whether to do without other large registered tensors.
+
+    Attributes:
+        wishes: What to ask `answer` for next, by the names of tensors. It is empty when all have arrived.
     """
 
     def __init__(self, own: State, coded: Collection[Tensor] = (), keeps_large: bool = False) -> None:

@@ -387,7 +387,11 @@ class ElasticRun(Run):
         return {"step": self.algorithm.step, "progress": self.progress.state_dict(), "layout": self._layout}
 
     def state_part(self, part: str, is_reduced: bool) -> dict[str, Any]:
-        """Return a part of this rank's state, without copying it. is_reduced: leave out what can be rebuilt."""
+        """Return a part of this rank's state, without copying it.
+
+        Args:
+            is_reduced: Leave out what can be rebuilt.
+        """
         groups = self.algorithm.optimizer.param_groups
         state = {
             "step": self.algorithm.step,
@@ -451,7 +455,11 @@ class ElasticRun(Run):
 
     @torch.inference_mode(False)  # the first use may be in an evaluation, whose tensors cannot be trained
     def load_part(self, state: dict[str, Any], keeps_exchanges: bool = False) -> None:
-        """Load another learner's `state_part`, and go to its step. keeps_exchanges: the asynchronous ones in flight."""
+        """Load another learner's `state_part`, and go to its step.
+
+        Args:
+            keeps_exchanges: Whether to keep the asynchronous exchanges that are in flight.
+        """
         trained_parameters.adopt(self.participant, state["trained"], may_freeze=self._leader.stage > Stage.READY)
         if "optimizer" in state:
             super().load_optimizer(state["optimizer"])
@@ -495,7 +503,11 @@ def check_ranks(wanted: object) -> None:
 
 
 def check_options(algorithm: str | None) -> None:
-    """Raise MachineError for what needs a fixed group. algorithm: the value of DPSGD_ALGO."""
+    """Raise MachineError for what needs a fixed group.
+
+    Args:
+        algorithm: The value of DPSGD_ALGO.
+    """
     if algorithm not in (None, "", "dpsgd"):
         refuse(f"DPSGD_ALGO={algorithm}", "unset it")
     if ElasticRun.exists:

@@ -19,7 +19,11 @@ class SchedulerCorrection:
         self._was_idle = self._is_due = False  # whether a step has not advanced it; whether `correct` is pending
 
     def note_step(self, advance: int) -> None:
-        """Call it after a learner's step, before the script steps the scheduler. advance: the job's steps in it."""
+        """Call it after a learner's step, before the script steps the scheduler.
+
+        Args:
+            advance: The job's steps in it.
+        """
         self._advance = advance
         self._position = _position(self._scheduler)
         self._ends = 0
@@ -31,7 +35,11 @@ class SchedulerCorrection:
             self._state, self._values = copy.deepcopy((self._scheduler.state_dict(), values))
 
     def note_ends(self, ends: int) -> None:
-        """Call it between the last batch of an epoch and the script's code after it. ends: the epochs that are over."""
+        """Call it between the last batch of an epoch and the script's code after it.
+
+        Args:
+            ends: The epochs that are over.
+        """
         self._is_per_step |= _position(self._scheduler) > self._position and not self._was_idle
         self._ends = ends  # 0 if it has caught up exactly to the end of an epoch
         self._is_after_epoch = True
@@ -39,7 +47,8 @@ class SchedulerCorrection:
     def correct(self, is_at_stop: bool) -> None:
         """Undo or repeat the script's call. That waits for the next step, as OneCycleLR cannot go beyond its end.
 
-        is_at_stop: whether the step may have ended an epoch, after which scripts step other schedulers, too.
+        Args:
+            is_at_stop: Whether the step may have ended an epoch, after which scripts step other schedulers, too.
         """
         if not self._is_due:  # with a closure a step is prepared twice
             return

@@ -32,7 +32,11 @@ KEPT_ROLE = (
 
 
 class ElasticScriptCheck(StepObserver):
-    """Logs each of the warnings above at most once, on one learner. registered: the objects of `register_state`."""
+    """Logs each of the warnings above at most once, on one learner.
+
+    Args:
+        registered: The objects of `register_state`.
+    """
 
     def __init__(self, participant: Participant, registered: list[Any]) -> None:
         self._participant = participant

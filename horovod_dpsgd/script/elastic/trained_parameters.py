@@ -23,7 +23,9 @@ def describe(participant: Participant) -> dict[str, Tensor]:
 def adopt(participant: Participant, job: dict[str, Tensor], may_freeze: bool) -> None:
     """Train and exchange the parameters that another learner has described. Collective among this learner's ranks.
 
-    may_freeze: whether this learner is inside `step()`, like the other. A script may freeze parameters just for that.
+    Args:
+        may_freeze: Whether this learner is inside `step()`, like the other. A script may freeze parameters just for
+            that.
     """
     parameters = _parameters(participant)
     pairs = zip(parameters, job["requires_grad"].tolist(), strict=True)

@@ -15,12 +15,14 @@ class DataPositions:
 
     Learners know each other's numbers of steps, and assume that a step has as many batches everywhere.
 
-    batches: the count of each learner. It was up to date when they had taken `steps` since the job's step `origin`.
-    width: the samples in one batch of all ranks together. It is 0, and nothing is saved, unless a loop uses the counts.
-    ranks, has_batch_size: the number of ranks, and whether the batch size is known. If not, `width` equals `ranks`.
-        `has_batch_size` is None if a loaded state leaves that to the loader's attribute `batch_size`.
-    passes: the passes over its loader that the learner who saved this state had finished.
-    per_step, most_per_step: the batches of the last step, and of the largest one.
+    Attributes:
+        batches: The count of each learner. It was up to date when they had taken `steps` since the job's step `origin`.
+        width: The samples in one batch of all ranks together. It is 0, and nothing is saved, unless a loop uses the
+            counts.
+        ranks, has_batch_size: The number of ranks, and whether the batch size is known. If not, `width` equals `ranks`.
+            `has_batch_size` is None if a loaded state leaves that to the loader's attribute `batch_size`.
+        passes: The passes over its loader that the learner who saved this state had finished.
+        per_step, most_per_step: The batches of the last step, and of the largest one.
     """
 
     def __init__(self, learners: Learners, is_asynchronous: bool) -> None:

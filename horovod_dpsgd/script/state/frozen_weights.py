@@ -72,7 +72,11 @@ class SavedWeights:
         self._at_start = {name: value for name, value in frozen.items() if not expected or name in expected}
 
     def save(self, with_base: bool = False) -> dict[str, Any]:
-        """with_base: whether to leave nothing out, unless `averaged()` could not restore the base."""
+        """Return the model's weights for the optimizer's state dict.
+
+        Args:
+            with_base: Whether to leave nothing out, unless `averaged()` could not restore the base.
+        """
         (model, wrapped) = self._state()
         frozen = self.frozen()
         at_start = frozen if self._at_start is None else self._at_start

@@ -8,15 +8,19 @@ SAVED = ("batches", "size", "epoch_steps", "epoch_batches", "offset", "read")
 class Progress:
     """The part of the optimizer's state that counts training and data.
 
-    batches: the number of batches that all learners together have trained on. It tells which of two states is newer.
-    size, epoch_steps, epoch_batches: the number of learners, and the length of an epoch with that many learners.
-    offset: added to the step, it gives the position in the epochs. It is 0 unless `size` has changed.
-    read: the batches of the current pass over the loader that finished steps have used.
-    run: a random number that all states of one elastic run share, also across resumes. 0 if it is not known.
-    pending, taken: not saved. The batches that this process has read since its last step, and in its current pass.
-    own_steps: not saved. The steps that this process has taken.
-    last_step: not saved. The step at which the script's current `epochs()` or `intervals()` would end.
-    began_at: not saved. In an asynchronous job, the job's step at which this learner's last step began.
+    Args:
+        size, epoch_steps, epoch_batches: The number of learners, and the length of an epoch with that many learners.
+
+    Attributes:
+        batches: The number of batches that all learners together have trained on. It tells which of two states is
+            newer.
+        offset: Added to the step, it gives the position in the epochs. It is 0 unless `size` has changed.
+        read: The batches of the current pass over the loader that finished steps have used.
+        run: A random number that all states of one elastic run share, also across resumes. 0 if it is not known.
+        pending, taken: Not saved. The batches that this process has read since its last step, and in its current pass.
+        own_steps: Not saved. The steps that this process has taken.
+        last_step: Not saved. The step at which the script's current `epochs()` or `intervals()` would end.
+        began_at: Not saved. In an asynchronous job, the job's step at which this learner's last step began.
     """
 
     def __init__(self, size: int) -> None:
@@ -32,7 +36,11 @@ class Progress:
         vars(self).update({name: state[name] for name in SAVED}, run=state.get("run", 0))
 
     def note_step(self, batches: int) -> None:
-        """batches: how many all learners have trained on in this step."""
+        """Count a finished step.
+
+        Args:
+            batches: How many all learners have trained on in this step.
+        """
         self.batches += batches
         self.read = self.read + self.pending
         self.pending = 0

@@ -58,7 +58,11 @@ class DataState:
         return {"entries": {k: v for k, v in self._entries().items() if k in shared}, "at_start": self._at_start}
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """state: None in the checkpoints of earlier versions."""
+        """Restore the saved state.
+
+        Args:
+            state: None in the checkpoints of earlier versions.
+        """
         entries, at_start = (state["entries"], state["at_start"]) if state else ({}, {})
         own = self._entries()
         shared = {k: v for k, v in entries.items() if at_start.get(k) == self._at_start.get(k)}
@@ -111,7 +115,9 @@ def sharded_for(own: dict[str, Any], state: dict[str, Any]) -> dict[str, Any]:
 def load(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:
     """Load a state whose tensors are in host memory. An object may keep them, so they are moved to its devices first.
 
-    on_gpu: the tensors that were on a GPU when they were saved. It decides for those that the object has yet to make.
+    Args:
+        on_gpu: The tensors that were on a GPU when they were saved. It decides for those that the object has yet to
+            make.
     """
     if isinstance(thing, nn.Module) and has_shards(own := thing.state_dict()):
         state = sharded_for(own, state)

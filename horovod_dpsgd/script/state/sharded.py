@@ -42,9 +42,13 @@ _shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionar
 
 
 class Sharded(Replica):
-    """job: all processes. mesh: over the replicas, with one dimension. None in an elastic job, where a learner is one.
+    """Connects the ranks that hold the shards of one model.
 
     Raises MachineError under MPI, and ValueError if the model is not sharded over the ranks of one learner.
+
+    Args:
+        job: All processes.
+        mesh: Over the replicas, with one dimension. None in an elastic job, where a learner is one.
     """
 
     is_sharded = True

@@ -46,7 +46,10 @@ def learnt(model: nn.Module) -> list[Tensor]:
 def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = False) -> bool:
     """Average the tensors that a closed optimizer has trained, unless a learner has changed them since. Collective.
 
-    Returns whether there were any such tensors. is_coded: see `averaging.average_`.
+    Returns whether there were any such tensors.
+
+    Args:
+        is_coded: See `averaging.average_`.
     """
     tensors = learnt(model)
     closed = {key: value for module in model.modules() for key, value in _closed.pop(module, {}).items()}
@@ -73,11 +76,12 @@ def note_closed(model: nn.Module) -> None:
 class Loaded(NamedTuple):
     """What a learner has loaded, for the agreement on the initial state.
 
-    name: identifies the learner and its topology.
-    loaded: whether it has loaded a state.
-    saved_by, step: the name of the learner that saved this state, and its step; None in a plain optimizer's state.
-    weights: the checksum of its weights.
-    weights_may_differ: whether training has begun.
+    Attributes:
+        name: Identifies the learner and its topology.
+        loaded: Whether it has loaded a state.
+        saved_by, step: The name of the learner that saved this state, and its step; None in a plain optimizer's state.
+        weights: The checksum of its weights.
+        weights_may_differ: Whether training has begun.
     """
 
     name: str
@@ -92,8 +96,9 @@ class Loaded(NamedTuple):
 class StateSync:
     """The state dict of a `DecentralizedOptimizer`, and the agreement on the initial state.
 
-    weights_may_differ: whether the training of the model has begun, maybe by another optimizer.
-    ranks: the number of processes that divide the data.
+    Args:
+        weights_may_differ: Whether the training of the model has begun, maybe by another optimizer.
+        ranks: The number of processes that divide the data.
     """
 
     def __init__(self, algorithm: Adaptable, weights_may_differ: bool, ranks: int, merged: Collection[str]) -> None:
@@ -117,7 +122,8 @@ class StateSync:
     def state_dict(self, with_base: bool = False) -> dict[str, Any]:
         """Return the optimizer's state dict, with this learner's weights and step under `DECENTRALIZED`. No copy.
 
-        with_base: whether to include a large frozen base.
+        Args:
+            with_base: Whether to include a large frozen base.
         """
         algorithm = self.algorithm
         state = {"format": FORMAT, "step": algorithm.step, "saved_by": self._loaded.name}
@@ -141,7 +147,8 @@ class StateSync:
     def load_state_dict(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         """Load such a state dict, or a plain optimizer's. `reach` then tells the other learners.
 
-        is_for_all: whether every learner loads it, including its weights, as if it had saved it itself.
+        Args:
+            is_for_all: Whether every learner loads it, including its weights, as if it had saved it itself.
         """
         own_state = state.get(DECENTRALIZED, {})
         if own_state:
@@ -281,7 +288,11 @@ def state_of(root: int, algorithm: Adaptable, among: Learners | None = None) -> 
 def broadcast_state(
     algorithm: Adaptable, root: int = 0, with_rates: bool = True, among: Learners | None = None
 ) -> None:
-    """Broadcast the optimizer's state to all learners, or `among` some. Collective. with_rates: its groups, too."""
+    """Broadcast the optimizer's state to all learners, or `among` some. Collective.
+
+    Args:
+        with_rates: Whether to broadcast its parameter groups too.
+    """
     among = among or algorithm.learners.fixed_group
     state = state_of(root, algorithm, among)
     own = algorithm.optimizer.state_dict()

@@ -50,10 +50,17 @@ class StepHooks(Protocol):
 class Participant:
     """What a `DecentralizedOptimizer` shares with other learners and optimizers. Creating one is collective.
 
-    job: all processes. ranks: how many divide the data. replica: the ranks of this learner.
-    run: returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
-    is_published: whether the algorithm has begun its current step. is_stepping: whether the script has, too.
-    shares_parameters: whether another optimizer also averages some parameters, so that an early copy would be stale.
+    Args:
+        job: All processes.
+        ranks: How many divide the data.
+        replica: The ranks of this learner.
+
+    Attributes:
+        run: Returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
+        is_published: Whether the algorithm has begun its current step.
+        is_stepping: Whether the script has, too.
+        shares_parameters: Whether another optimizer also averages some parameters, so that an early copy would be
+            stale.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, ranks: int, replica: Replica) -> None:
@@ -235,7 +242,11 @@ class Participant:
         self.average_only()
 
     def discard_gradients(self, is_last: bool = False) -> None:
-        """Call it when no step will use the current gradients. is_last: the script takes no more steps."""
+        """Call it when no step will use the current gradients.
+
+        Args:
+            is_last: The script takes no more steps.
+        """
         if not (self.is_closed or self.is_stepping):
             self.skips.passes.note_discarded()
             self.make_up_for_skips(is_last=is_last, is_urgent=self._partners_need_this_step())
@@ -254,7 +265,11 @@ class Participant:
         return bool(algorithm.topology.partners(algorithm.step, algorithm.counterparts.rank))
 
     def make_up_for_skips(self, **when: bool) -> None:
-        """Average, without an update, once for each step that was skipped here. when: see `SkipDetector.find`."""
+        """Average, without an update, once for each step that was skipped here.
+
+        Args:
+            when: See `SkipDetector.find`.
+        """
         if self.is_stepping or not self.skips.is_suspected(when.get("is_in_step", False)):
             return  # inside a step, a closure may discard what it likes
         with self.algorithm.learners.inside("step()"):

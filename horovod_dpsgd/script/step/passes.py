@@ -28,8 +28,10 @@ class StepCounts(NamedTuple):
 class PassCounter:
     """Follows the backward passes by a hook on one of the optimizer's parameters.
 
-    is_paused: whether passes are ignored, as inside `averaged()`.
-    has_discarded: whether gradients were discarded. has_continued: whether a pass has followed the last rejection.
+    Attributes:
+        is_paused: Whether passes are ignored, as inside `averaged()`.
+        has_discarded: Whether gradients were discarded.
+        has_continued: Whether a pass has followed the last rejection.
     """
 
     def __init__(self, parameters: Callable[[], Iterable[Tensor]], whereabouts: Whereabouts) -> None:
@@ -45,7 +47,11 @@ class PassCounter:
         self.reset()
 
     def reset(self, collectives: float | None = None) -> None:
-        """Count from zero. collectives: their number so far, if it is known."""
+        """Count from zero.
+
+        Args:
+            collectives: The number of collective calls so far, if it is known.
+        """
         self._ddp_passes: float = 0
         self._rejections: float = 0
         self._backward_passes = self._all_forward = self._all_backward = 0
@@ -106,7 +112,11 @@ class PassCounter:
             self.watch([p for p in self._parameters() if p.requires_grad])
 
     def note_forward(self, has_ddp: bool, is_synchronized: bool) -> None:
-        """Call it before a forward pass of training. is_synchronized: whether DDP would average its gradients."""
+        """Call it before a forward pass of training.
+
+        Args:
+            is_synchronized: Whether DDP would average its gradients.
+        """
         self.check_gradients()
         is_complete = self._backward_passes >= self.usual.backward_passes  # else reading would stall a GPU in vain
         if self._gradient is not None and is_complete and not self._gradient.any():  # set to zero in place

@@ -35,8 +35,10 @@ def must_agree(algorithm: Adaptable) -> bool:
 class PublishTiming:
     """The point of a step at which one optimizer publishes. Creating and closing one is collective.
 
-    is_late: whether that is the beginning of `step()`. sees_forward: whether a hook sees the forward passes.
-    changed_at: the last step before which the script had changed published weights.
+    Attributes:
+        is_late: Whether that is the beginning of `step()`.
+        sees_forward: Whether a hook sees the forward passes.
+        changed_at: The last step before which the script had changed published weights.
     """
 
     def __init__(self, algorithm: Adaptable) -> None:

@@ -41,9 +41,13 @@ class AloneInStep(Exception):
 class SkipDetector:
     """Decides which steps of one optimizer were skipped. Creating and closing one is collective.
 
-    is_enabled: False for the ranks of an elastic learner, which would have to agree on each guess. Such a learner
-        takes another batch instead, while its partner waits.
-    is_polled: whether the script has read `steps_taken` since the previous step. Its loop may depend on that number.
+    Args:
+        is_enabled: False for the ranks of an elastic learner, which would have to agree on each guess. Such a learner
+            takes another batch instead, while its partner waits.
+
+    Attributes:
+        is_polled: Whether the script has read `steps_taken` since the previous step. Its loop may depend on that
+            number.
     """
 
     def __init__(self, algorithm: Adaptable, is_enabled: bool) -> None:
@@ -72,8 +76,10 @@ class SkipDetector:
     def find(self, *, is_in_step: bool = False, is_urgent: bool = False, is_last: bool = False) -> bool:
         """Return whether the next step was skipped here and taken elsewhere. The caller must then average once.
 
-        is_in_step: the script has called `step()`, for the current gradients. is_last: it will take no more steps.
-        is_urgent: a partner, or the script itself, needs the answer before the next pass.
+        Args:
+            is_in_step: The script has called `step()`, for the current gradients.
+            is_last: It will take no more steps.
+            is_urgent: A partner, or the script itself, needs the answer before the next pass.
         """
         passes = self.passes
         usual = self.passes.usual

@@ -20,9 +20,10 @@ REPORTED = 16  # the last steps, which every report includes
 class Position(NamedTuple):
     """How far a script has come.
 
-    collectives: its collective calls so far. Each field is infinite for a script that takes no more steps.
-    ddp_passes: its forward passes since the previous step that DistributedDataParallel would have synchronized.
-    rejections: how often since the previous step it has discarded gradients as if it were skipping a step.
+    Attributes:
+        collectives: Its collective calls so far. Each field is infinite for a script that takes no more steps.
+        ddp_passes: Its forward passes since the previous step that DistributedDataParallel would have synchronized.
+        rejections: How often since the previous step it has discarded gradients as if it were skipping a step.
     """
 
     collectives: float
@@ -59,8 +60,11 @@ class Report(NamedTuple):
 class StepReports:
     """Questions and answers about the steps of one optimizer. Creating and closing one is collective.
 
-    position: returns that of this learner's script. The thread calls it, too.
-    steps: those begun since the optimizer was wrapped. Loading a checkpoint does not change this number.
+    Args:
+        position: Returns the position of this learner's script. The thread calls it, too.
+
+    Attributes:
+        steps: The steps begun since the optimizer was wrapped. Loading a checkpoint does not change this number.
     """
 
     def __init__(self, learners: Learners, position: Callable[[], Position]) -> None:
@@ -119,7 +123,11 @@ class StepReports:
                 self._announce()
 
     def answers(self, question: Question, is_fresh: bool = False) -> dict[int, bool | None]:
-        """Return what each other learner's latest report answers, by rank. is_fresh: miss none that was just sent."""
+        """Return what each other learner's latest report answers, by rank.
+
+        Args:
+            is_fresh: Whether to make sure that no report which was just sent is missed.
+        """
         with self.lock:
             if is_fresh:
                 self._mailbox.refresh()

@@ -19,7 +19,8 @@ READ_EVERY = 0.5
 class UnevenInputs:
     """The messages between learners that have joined and those that still train. Creating one is collective.
 
-    begun: returns how many steps this learner has begun, with each optimizer.
+    Args:
+        begun: Returns how many steps this learner has begun, with each optimizer.
     """
 
     def __init__(self, learners: Learners, begun: Callable[[], list[int]]) -> None:

@@ -31,7 +31,8 @@ def read_recipe(
 ) -> Recipe:
     """Return the recipe of a command line; a resumed run has the one in its folder by default.
 
-    of_job: the recipe of the other learners of an elastic job, which stands in for that file.
+    Args:
+        of_job: The recipe of the other learners of an elastic job, which stands in for that file.
     """
     if args.resume_average and not args.resume:
         raise RecipeError("--resume-average needs --resume")
@@ -80,9 +81,12 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
 
 
 def _overrides(args: argparse.Namespace, stored: Recipe | None, speaks: bool = True) -> dict[str, Any]:
-    """Return the keys that the command line sets. stored: the recipe of the run to resume.
+    """Return the keys that the command line sets.
 
     If an option follows a --set of the same key, it wins, unless the run was started with the value of the --set.
+
+    Args:
+        stored: The recipe of the run to resume.
     """
     settings = recipe_file.parse_settings(args.set)
     options = {name: value for name, value in vars(args).items() if value is not None and name not in NOT_KEYS}

@@ -56,7 +56,11 @@ def make_algorithm(recipe: Recipe, samples: int, model: torch.nn.Module, learner
 
 
 def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int]) -> Settings:
-    """Return the algorithm's settings for a training set of this many samples; node_of: every learner's node."""
+    """Return the algorithm's settings for a training set of this many samples.
+
+    Args:
+        node_of: Every learner's node.
+    """
     mixing = recipe.mixing
     if recipe.mixing_strength_end is not None:
         line = schedules.linear(recipe.mixing_strength, recipe.mixing_strength_end, recipe.total_steps(samples))

@@ -283,7 +283,11 @@ class Recipe(BaseModel):
             self.accumulate = math.gcd(self.accumulate, self.batch_size // ranks)
 
     def check_learners(self, size: int, resumed: bool = False) -> None:
-        """Raise RecipeError if the recipe cannot be run by `size` learners. resumed: its batch size cannot change."""
+        """Raise RecipeError if the recipe cannot be run by `size` learners.
+
+        Args:
+            resumed: Whether the run is resumed, so that its batch size cannot change.
+        """
         if self.batch_size % size:
             unit = size * self.accumulate
             below = self.batch_size // unit * unit

@@ -40,11 +40,13 @@ def load(
     * Another model drops the file's model_options, except for `TUNING`. A pretrained one drops its tokenizer too.
       A model FILE.py:NAME drops them all.
 
-    elsewhere: the recipe is for another machine, so what this one lacks does not matter. resumed: the recipe stored by
-    the run to resume. Keys that a recipe in `folder` has gained since that run began are ignored.
-    text: the content of a file that only another host has.
-
     Raises RecipeError, in one line, for a file that is missing or not YAML, an unknown key, or an impossible value.
+
+    Args:
+        elsewhere: The recipe is for another machine, so what this one lacks does not matter.
+        resumed: The recipe stored by the run to resume. Keys that a recipe in `folder` has gained since that run began
+            are ignored.
+        text: The content of a file that only another host has.
     """
     path = folder / f"{name_or_file}.yaml"
     if name_or_file.lower().endswith((".yaml", ".yml")) or (Path(name_or_file).is_file() and not path.exists()):
@@ -214,7 +216,11 @@ def parse_settings(settings: list[str]) -> dict[str, Any]:
 
 
 def _validated(keys: dict[str, Any], places: Mapping[str, str], elsewhere: bool) -> Recipe:
-    """Validate a recipe. places: where in its file each key is, for messages."""
+    """Validate a recipe.
+
+    Args:
+        places: Where in its file each key is, for messages.
+    """
     try:
         return Recipe.model_validate(keys, context=ELSEWHERE if elsewhere else None)
     except ValidationError as error:

@@ -90,9 +90,12 @@ def read(path: Path) -> str:
 
 
 def parse(text: str, source: str, text_keys: Collection[str] = ()) -> tuple[Any, dict[str, int]]:
-    """Return the content of a YAML text, and the line of each key. text_keys: their values are always text.
+    """Return the content of a YAML text, and the line of each key.
 
     Raises RecipeError, in one line with `source` and the line's number, for text that is not YAML.
+
+    Args:
+        text_keys: The keys whose values are always text.
     """
     try:
         loader = _Loader(BLANKS.sub(_without_tabs, text))

@@ -15,8 +15,9 @@ __all__ = ["Coordinator", "Interrupted", "create"]
 def create(state: RunState, resume_from: Manifest | None, requests: Requests | None) -> Coordinator:
     """Return the coordinator for a run. Collective. An elastic job finds its checkpoint and handles signals by itself.
 
-    resume_from: the checkpoint of a fixed group. If it has another number of learners, all start from their mean.
-    requests: what signals ask of a fixed group.
+    Args:
+        resume_from: The checkpoint of a fixed group. If it has another number of learners, all start from their mean.
+        requests: What signals ask of a fixed group.
     """
     if isinstance(state.learners, ElasticLearners):
         return ElasticCoordinator(state, state.learners)

@@ -12,8 +12,9 @@ UNKNOWN = "unknown"  # the host of a place that no learner has taken
 class Attendance:
     """Counts each step with the learners that this one sees training, so a death or a join may be off by a step.
 
-    samples: those that the job has trained on. In a synchronous job nobody takes a missing learner's part of a batch.
-        In an asynchronous one the others do, since its step counts their batches.
+    Attributes:
+        samples: Those that the job has trained on. In a synchronous job nobody takes a missing learner's part of a
+            batch. In an asynchronous one the others do, since its step counts their batches.
     """
 
     def __init__(self, learners: ElasticLearners, global_batch: int, is_asynchronous: bool) -> None:

@@ -32,8 +32,9 @@ class Interrupted(Exception):
 class Coordinator(ABC):
     """Supplies the training loop with batches, reductions and storage. Creating one, and its methods, are collective.
 
-    network: the model as it is called in training, which may be compiled or wrapped.
-    resume_remark: what the user should know about the state that the run has resumed from.
+    Attributes:
+        network: The model as it is called in training, which may be compiled or wrapped.
+        resume_remark: What the user should know about the state that the run has resumed from.
     """
 
     algorithm: Algorithm
@@ -115,7 +116,11 @@ class Coordinator(ABC):
 
     @abstractmethod
     def final_measurements(self, heldout: Heldout) -> dict[str, Any]:
-        """Return the `result.MEASUREMENTS` that this kind of job has. heldout: the final evaluation of the mean."""
+        """Return the `result.MEASUREMENTS` that this kind of job has.
+
+        Args:
+            heldout: The final evaluation of the mean.
+        """
 
     def _evaluate_alone(self) -> Heldout:
         """Evaluate this rank's own model on all held-out data. Not collective."""

@@ -22,8 +22,9 @@ Device = Literal["cpu", "cuda"]
 def select(wanted: str, learners: Learners, trial: Callable[[], str | None], may_share: bool = False) -> Device:
     """Return "cuda" or "cpu" for a `--device`, and make this rank's GPU the current one. Collective.
 
-    trial: for "auto", returns why the GPUs cannot be used, as `failure_of` does.
-    may_share: whether "auto" lets several ranks use one GPU.
+    Args:
+        trial: For "auto", returns why the GPUs cannot be used, as `failure_of` does.
+        may_share: Whether "auto" lets several ranks use one GPU.
     """
     ranks = learners.fixed_group.patient()
     if wanted != "auto":

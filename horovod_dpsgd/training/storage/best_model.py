@@ -35,9 +35,13 @@ class Record(TypedDict):
 
 
 class BestModel:
-    """Tracks the best evaluation of a run. writes: whether this process also saves its model.
+    """Tracks the best evaluation of a run.
 
-    record: the best evaluation so far. The file of a host that has joined after it holds a worse model.
+    Args:
+        writes: Whether this process also saves its model.
+
+    Attributes:
+        record: The best evaluation so far. The file of a host that has joined after it holds a worse model.
     """
 
     def __init__(self, run: Path, writes: bool) -> None:

@@ -40,7 +40,12 @@ Keys = tuple[Any, ...]  # the path to a value in nested dictionaries
 
 @dataclass(frozen=True)
 class Manifest:
-    """The manifest of a checkpoint. files: size in bytes and SHA-256 by file name. data: the data set's fingerprint."""
+    """The manifest of a checkpoint.
+
+    Attributes:
+        files: Size in bytes and SHA-256 by file name.
+        data: The data set's fingerprint.
+    """
 
     folder: Path
     step: int
@@ -95,10 +100,13 @@ def save(
 ) -> Path:
     """Write all learners' `state` as the checkpoint of `step`. Collective.
 
-    keep, is_temporary: see `retention`. data: the fingerprint of the data set.
-
     Waits however slow the file system is. Raises CheckpointError on the learner that cannot write its file; older
     checkpoints stay as they are.
+
+    Args:
+        keep: How many checkpoints to keep (see `retention`).
+        is_temporary: Whether this one is temporary (see `retention`).
+        data: The fingerprint of the data set.
     """
     learners = learners.patient()
     final = folder_of(folder, step)

@@ -26,7 +26,8 @@ JOB = ".job"  # holds the name of the last elastic job that has used the folder
 def claim(folder: Path, resume: bool, job: str = "") -> None:
     """Create the folder if needed, and keep other jobs out until this process ends. Raises RecipeError or OSError.
 
-    job: the name of an elastic job, whose learners and their replacements all claim the folder.
+    Args:
+        job: The name of an elastic job, whose learners and their replacements all claim the folder.
     """
     was_elastic = os.path.exists(folder / JOB)
     is_own = was_elastic and (folder / JOB).read_text() == job
@@ -138,7 +139,11 @@ def write_metrics(folder: Path, lines: list[dict[str, float]]) -> None:
 
 
 def write_end(folder: Path, result: dict[str, Any], metrics: list[dict[str, float]], overwrites: bool) -> None:
-    """Write the result and the metrics. overwrites: whether to replace a result of the same step."""
+    """Write the result and the metrics.
+
+    Args:
+        overwrites: Whether to replace a result of the same step.
+    """
     with writing(folder):
         if overwrites or read_result(folder).get("steps") != result["steps"]:
             write_metrics(folder, metrics)

@@ -52,7 +52,11 @@ class SilentRunLog:
         """Print a line for the user."""
 
     def end(self, file: str, values: dict[str, Any]) -> None:
-        """Write how the run has ended. file: RESULT or INTERRUPTED."""
+        """Write how the run has ended.
+
+        Args:
+            file: RESULT or INTERRUPTED.
+        """
 
     def close(self) -> None:
         """Release files and the terminal."""
@@ -61,7 +65,9 @@ class SilentRunLog:
 class RunLog(SilentRunLog):
     """The log of rank 0, in `folder`.
 
-    done: the steps of `total` that a resumed run has already taken. tokens: `Task.tokens_per_sample`.
+    Args:
+        done: The steps of `total` that a resumed run has already taken.
+        tokens: `Task.tokens_per_sample`.
     """
 
     def __init__(

@@ -19,10 +19,11 @@ from horovod_dpsgd.training.storage.run_log import CONFIG
 class SavedModel:
     """The mean of the learners' models after a step.
 
-    weights: a state dict. Tied tensors are stored under each of their names.
-    left_out: the fingerprints of LoRA's base, which `weights` lacks if the run has no copy of it.
-    run: the run's folder. None for the checkpoint of a script.
-    origin: where the weights are from, for the user.
+    Attributes:
+        weights: A state dict. Tied tensors are stored under each of their names.
+        left_out: The fingerprints of LoRA's base, which `weights` lacks if the run has no copy of it.
+        run: The run's folder. None for the checkpoint of a script.
+        origin: Where the weights are from, for the user.
     """
 
     weights: dict[str, Tensor]
@@ -35,7 +36,8 @@ class SavedModel:
 def load(places: list[Path], step: int | None = None, best: bool = False) -> SavedModel:
     """Return the model of the newest intact checkpoint, of a step, or of the best evaluation. Raises UserError.
 
-    places: a run, one of its checkpoints, its best.pt, or the folders of several disks.
+    Args:
+        places: A run, one of its checkpoints, its best.pt, or the folders of several disks.
     """
     first = places[0]
     run = run_around(first)
@@ -109,7 +111,11 @@ def _has_manifest(folder: Path) -> bool:
 
 
 def _manifest(folder: Path, step: int | None) -> Manifest:
-    """folder: one checkpoint, or the folder of all."""
+    """Return the manifest of the checkpoint to read.
+
+    Args:
+        folder: One checkpoint, or the folder of all.
+    """
     is_one = _has_manifest(folder)
     if step is None and not is_one:
         newest = checkpoint.newest(folder, say)

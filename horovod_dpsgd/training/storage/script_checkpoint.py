@@ -16,7 +16,12 @@ PATTERNS = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt"
 
 @dataclass(frozen=True)
 class ScriptCheckpoint:
-    """files: one with the mean weights, or one for each learner. run: the folder of an elastic run, if it is one."""
+    """A checkpoint that a script or an elastic run has saved.
+
+    Attributes:
+        files: One with the mean weights, or one for each learner.
+        run: The folder of an elastic run, if it is one.
+    """
 
     files: tuple[Path, ...]
     step: int

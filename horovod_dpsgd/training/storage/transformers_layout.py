@@ -22,8 +22,9 @@ def used_conversions(model: Any) -> list[str] | None:
 def convert(weights: dict[str, Tensor], folder: Path, used: list[str] | None) -> dict[str, Tensor]:
     """Return the weights in the layout of model files. `folder` has the model's config.json.
 
-    used: the `used_conversions` of the trained model, which give the layout of its base. Without them, the result has
-    the default layout of its type.
+    Args:
+        used: The `used_conversions` of the trained model, which give the layout of its base. Without them, the result
+            has the default layout of its type.
     """
     try:
         import transformers

@@ -42,7 +42,8 @@ CORRECTIONS = {
 def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
     """Upgrade a recipe that was read from `path`. One that a user has written has today's format, unless it names one.
 
-    is_stored: whether it is known that a run has written it.
+    Args:
+        is_stored: Whether it is known that a run has written it.
     """
     if "format" not in keys and not (is_stored or (path.name == "config.yaml" and keys.keys() >= ALWAYS_STORED)):
         return keys
@@ -83,7 +84,11 @@ def run_state(state: Keys) -> Keys:
 
 
 def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
-    """Upgrade an `ElasticCoordinator.state_dict`. left_out: the optimizer's fingerprints of LoRA's base."""
+    """Upgrade an `ElasticCoordinator.state_dict`.
+
+    Args:
+        left_out: The optimizer's fingerprints of LoRA's base.
+    """
     attendance = {"step": 0, "samples": 0, "hosts": {}, "missed": {}}
     to_10 = _adding(classes=pack_json([]), base=pack_json(left_out), attendance=attendance)
     return _apply({10: to_10, 11: _adding(step=0, best=None)}, state, "the job's state")
