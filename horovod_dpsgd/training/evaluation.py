@@ -1,10 +1,10 @@
-"""Evaluation on the held-out data: the averaged model, and each learner's own."""
+"""Evaluate a model on the held-out data, in one process or with a shard of the data on each rank."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -13,16 +13,24 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum
-from horovod_dpsgd.training.task import Task, to_device
+from horovod_dpsgd.training.task import Score, Task, to_device
 
 Advance = Callable[[int], object]  # is called with the number of samples of each batch
+
+# Scores are summed in a table, which one all-reduce can add up. Its first row is of all samples, and each of the task's
+# groups has another. These are its columns. Groups have no other errors.
+LOSS, ERRORS, SAMPLES, OTHER_ERRORS = range(4)
 
 
 @dataclass(frozen=True)
 class Heldout:
-    """Mean loss of a sample (nats) and error in percent, of all samples and of each group of the task.
+    """The result of an evaluation.
 
-    other_error_percents: the task's other errors, by their names in results.
+    Attributes:
+        loss: The mean loss of a sample, in nats.
+        error_percent: The share of wrong predictions. NaN if the task is no classification.
+        groups: The same for each of `Task.groups`.
+        other_error_percents: The share of each of `Task.other_errors`, by its name in results.
     """
 
     loss: float
@@ -33,9 +41,11 @@ class Heldout:
     def metrics(self) -> dict[str, float]:
         """Return all numbers, by their names in `metrics.jsonl`."""
         metrics = {"heldout_loss": self.loss, "heldout_error_percent": self.error_percent}
-        metrics |= {f"heldout_{name}": percent for name, percent in self.other_error_percents.items()}
+        for name, percent in self.other_error_percents.items():
+            metrics[f"heldout_{name}"] = percent
         for name, group in self.groups.items():
-            metrics |= {f"heldout_{name}_loss": group.loss, f"heldout_{name}_error_percent": group.error_percent}
+            metrics[f"heldout_{name}_loss"] = group.loss
+            metrics[f"heldout_{name}_error_percent"] = group.error_percent
         return metrics
 
     def figures(self, task: Task) -> dict[str, Any]:
@@ -52,20 +62,24 @@ class Heldout:
 
 def evaluate_together(model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance) -> Heldout:
     """Evaluate a model that all ranks have on a part of the task's data. Each takes a shard of it. Collective."""
-    return _mean(learners.sum(_score(model, task, part, learners.rank, learners.size, advance)), task)
+    own_sums = _score(model, task, part, learners.rank, learners.size, advance)
+    return _mean(learners.sum(own_sums), task)
 
 
 def evaluate_among_living(model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance) -> Heldout:
     """Like `evaluate_together`, in an elastic job. The shards of ranks that are absent, or die, go to the others."""
-    shards = list(range(learners.size))
+    remaining = list(range(learners.size))  # the shards that nobody has reported yet
     living = learners.gather_living([])
     total = _no_scores(task)
-    while shards:
-        by_rank = {rank: shards[index :: len(living)] for index, rank in enumerate(living)}
-        scores = [_score(model, task, part, k, learners.size, advance) for k in by_rank.get(learners.rank, ())]
-        living = learners.gather_living(sum(scores, _no_scores(task)).flatten().tolist())
+    while remaining:
+        shards_of = {rank: remaining[index :: len(living)] for index, rank in enumerate(living)}
+        own_sums = _no_scores(task)
+        for shard in shards_of.get(learners.rank, ()):
+            own_sums += _score(model, task, part, shard, learners.size, advance)
+
+        living = learners.gather_living(own_sums.flatten().tolist())  # the sums of each rank that is still there
         total += total.new_tensor(list(living.values())).sum(0).view_as(total)
-        shards = [shard for rank in by_rank if rank not in living for shard in by_rank[rank]]
+        remaining = [shard for rank in shards_of if rank not in living for shard in shards_of[rank]]
     return _mean(total, task)
 
 
@@ -88,36 +102,35 @@ def own_are_averaged(algorithm: Algorithm) -> bool:
 
 @torch.no_grad()
 def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, advance: Advance) -> Tensor:
-    """Return sums over one shard, float64 [1 + groups, 3 + other errors]: loss, errors, samples, other errors.
-
-    The first row is of all samples. Groups have no other errors.
-    """
+    """Return the table of scores, summed over one shard of the data."""
     device = next(model.parameters()).device.type
-    training = model.training
+    was_training = model.training
     model.eval()
     sums = _no_scores(task)
     for batch in task.shard_batches(part, shard, shards):
         score = task.score(model, to_device(batch, device))
-        rows = [(s.loss, math.nan if s.errors is None else s.errors, s.samples) for s in (score, *score.groups)]
-        sums[:, :3] += torch.tensor(rows, dtype=torch.float64)
-        sums[0, 3:] += torch.tensor(score.other_errors, dtype=torch.float64)
+        rows = [_row(each) for each in (score, *score.groups)]
+        sums[:, :OTHER_ERRORS] += torch.tensor(rows, dtype=torch.float64)
+        sums[0, OTHER_ERRORS:] += torch.tensor(score.other_errors, dtype=torch.float64)
         advance(len(batch[0]))
-    model.train(training)
+    model.train(was_training)
     return sums
 
 
+def _row(score: Score) -> tuple[float, float, float]:
+    errors = math.nan if score.errors is None else score.errors
+    return score.loss, errors, score.samples
+
+
 def _no_scores(task: Task) -> Tensor:
-    return torch.zeros(1 + len(task.groups), 3 + len(task.other_errors), dtype=torch.float64)
+    return torch.zeros(1 + len(task.groups), OTHER_ERRORS + len(task.other_errors), dtype=torch.float64)
 
 
 def _mean(sums: Tensor, task: Task) -> Heldout:
     """Divide the sums by the numbers of samples; a group without samples gets NaN."""
-    everything, *groups = (Heldout(float(row[0] / row[2]), float(100 * row[1] / row[2])) for row in sums)
-    others = (100 * sums[0, 3:] / sums[0, 2]).tolist()
-    return replace(
-        everything,
-        groups=dict(zip(task.groups, groups, strict=True)),
-        other_error_percents={
-            f"{name}_error_percent": percent for name, percent in zip(task.other_errors, others, strict=True)
-        },
-    )
+    losses = (sums[:, LOSS] / sums[:, SAMPLES]).tolist()
+    error_percents = (100 * sums[:, ERRORS] / sums[:, SAMPLES]).tolist()
+    other_percents = (100 * sums[0, OTHER_ERRORS:] / sums[0, SAMPLES]).tolist()
+    groups = {name: Heldout(losses[row], error_percents[row]) for row, name in enumerate(task.groups, start=1)}
+    others = {f"{name}_error_percent": other_percents[column] for column, name in enumerate(task.other_errors)}
+    return Heldout(losses[0], error_percents[0], groups, others)

@@ -1,4 +1,4 @@
-"""The training loop, for all tasks, all algorithms and all kinds of job."""
+"""Run the training loop, which is the same for all tasks, all algorithms and all kinds of job."""
 
 from pathlib import Path
 from typing import Any
@@ -23,12 +23,18 @@ ADVICE_AFTER_SECONDS = 300  # before that, the waits of the start-up would disto
 
 
 class Trainer:
-    """One run of a recipe on a task, in `folder`. All methods are collective.
+    """Train a task as a recipe says, and write the run folder. All methods are collective.
 
     Its `Coordinator` supplies what depends on the kind of job: who takes which batch, how learners combine numbers, and
     how the run is stored.
 
-    resume_from, requests: see `coordinators.create`.
+    Args:
+        recipe: The algorithm and its hyperparameters.
+        task: The data, the model and the loss.
+        learners: The ranks of the job.
+        folder: The run folder, which gets the log, the checkpoints and the result.
+        resume_from: The checkpoint to resume from. An elastic job finds its own.
+        requests: What signals ask for, such as a checkpoint. An elastic job handles signals by itself.
     """
 
     def __init__(
@@ -49,9 +55,10 @@ class Trainer:
         self._has_advised = False
 
     def train(self) -> dict[str, Any] | None:
-        """Train to the end, or until the run has diverged; return what `result.json` holds.
+        """Train to the end, or until the run has diverged.
 
-        None if the run was interrupted: there is a checkpoint to resume from, and no result.
+        Returns:
+            What `result.json` holds, or None if the run was interrupted. It then has a checkpoint to resume from.
         """
         state = self.state
         try:
@@ -83,14 +90,20 @@ class Trainer:
                 coordinator.save_if_due()
 
     def close(self) -> None:
+        """Finish writing the run folder, and end the communication."""
         self.state.best.wait()
         self.state.log.close()
         self.coordinator.close()
 
     def outcome(self, heldout: Heldout | None = None) -> dict[str, Any]:
-        """Return the result without its measurements. heldout: None if the run was interrupted."""
+        """Return what the run has reached: its result, without the measurements of time and traffic.
+
+        Args:
+            heldout: The final evaluation, or None if the run was interrupted.
+        """
         coordinator = self.coordinator
-        return outcome_of(self.state, coordinator.algorithm, coordinator.samples, heldout) | coordinator.attendance()
+        outcome = outcome_of(self.state, coordinator.algorithm, coordinator.samples, heldout)
+        return outcome | coordinator.attendance()
 
     def _log_losses(self) -> None:
         """Log the training losses since the last time, and watch them for divergence."""
@@ -106,6 +119,11 @@ class Trainer:
             "train_loss_max": float(np.max(losses)),
         }
         coordinator.log_metrics(metrics | times)
+        self._advise_on_bottlenecks()
+
+    def _advise_on_bottlenecks(self) -> None:
+        """Say once what would make the run faster, if it spends much of its time waiting."""
+        state = self.state
         seconds = state.timeline.seconds()  # also after the advice, because it frees the timeline's events
         if not self._has_advised and sum(seconds.values()) > ADVICE_AFTER_SECONDS:
             for line in messages.remedies(state, seconds):
@@ -115,23 +133,27 @@ class Trainer:
     def _evaluate(self, is_final: bool = False) -> Heldout:
         """Evaluate the mean of the learners' models, and keep it if it is the best so far."""
         state = self.state
-        task = self.task
         self.model.zero_grad()  # makes room for the copy of this learner's own weights
         with timeline.section("evaluating"), self.coordinator.averaged():
-            # Models are compared on the same samples. Only the result is always of the whole held-out set
-            compared = self._score("interim" if task.interim_samples else "heldout")
-            heldout = self._score("heldout") if is_final and task.interim_samples else compared
+            # The best model is chosen on the same samples throughout. Only the result needs the whole held-out set.
+            part = "interim" if state.task.interim_samples else "heldout"
+            compared = self._score(part)
+            heldout = compared
+            if is_final and part == "interim":
+                heldout = self._score("heldout")
             is_best = state.best.update(state.step, compared, self.model)
         self.coordinator.log_metrics(heldout.metrics())
-        if not is_final:  # the summary has that one
+        if not is_final:  # the summary reports the final one
             state.log.say(messages.evaluation(state, heldout, is_best))
         return heldout
 
     def _score(self, part: str) -> Heldout:
+        """Evaluate the model on "interim" or "heldout", with a progress bar over this rank's shard."""
         learners = self.state.learners
         samples = self.task.interim_samples if part == "interim" else self.task.heldout_samples
-        own_samples = samples and len(range(learners.rank, samples, learners.size))
-        with self.state.log.aside("evaluating", own_samples, "sample") as advance:
+        if samples:  # a task need not know their number
+            samples = len(range(learners.rank, samples, learners.size))
+        with self.state.log.aside("evaluating", samples, "sample") as advance:
             return self.coordinator.evaluate(part, advance)
 
     def _finish(self) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""What a run consists of and how far it has come, and the checks before it continues from a saved state."""
+"""Hold the parts of a training run and its progress, and check that it can continue from a checkpoint."""
 
 import time
 from collections.abc import Sequence
@@ -25,10 +25,13 @@ from horovod_dpsgd.training.task import Task
 class RunState:
     """The state of a `Trainer`, which its coordinator advances, saves and restores.
 
-    step: the steps that the job has taken, as of the end of the last interval.
-    interrupted_by: the signal that has ended the run, or "".
-    code: the git commits that the run has used.
-    samples_before: the size of the training set before the run was resumed.
+    Attributes:
+        step: The number of steps that the job has taken, as of the end of the last interval.
+        schedule: Returns the learning rate of a step.
+        log: Writes the metrics and the progress. It is silent until `open_log` is called.
+        interrupted_by: The signal that has ended the run, or "".
+        samples_before: The size of the training set before the run was resumed.
+        code: The git commits that the run has used.
     """
 
     def __init__(self, recipe: Recipe, task: Task, learners: Learners, folder: Path, model: nn.Module) -> None:
@@ -37,12 +40,14 @@ class RunState:
         self.learners = learners
         self.folder = folder
         self.model = model
+
         self.step = 0
         self.total_steps = recipe.total_steps(task.samples)
         self.schedule = make_schedule(recipe, task.samples)
         self.divergence = DivergenceWatch(task.chance_loss, recipe.warmup_steps(task.samples), self.total_steps)
         keeps_best = bool(recipe.eval_every or recipe.checkpoint_at_end)
         self.best = BestModel(folder, writes=keeps_best and learners.fixed_group.rank == 0)
+
         self.log = SilentRunLog()
         self.measured = StepRecord()
         self.timeline = Timeline(recipe.device)
@@ -50,7 +55,7 @@ class RunState:
         self.samples_before = task.samples
         self.code = [learners.fixed_group.by_first(git_revision)]  # now, because the code may change during training
         self._started = time.perf_counter()
-        self._seconds_before = 0.0  # until the run was resumed
+        self._seconds_before = 0.0  # that the run had taken when it was resumed
 
     @property
     def is_at_end(self) -> bool:
@@ -58,17 +63,18 @@ class RunState:
 
     @property
     def seconds(self) -> float:
-        """How long the run has taken, all its parts together."""
+        """How long the run has taken, including the time before it was resumed."""
         return self._seconds_before + time.perf_counter() - self._started
 
     def open_log(self) -> None:
         """Make this process the one that logs, from the current step on."""
-        name = self.task.reported_as
-        tokens = self.task.tokens_per_sample
-        self.log = RunLog(self.folder, self.recipe, self.step, self.total_steps, name, tokens)
+        task = self.task
+        self.log = RunLog(
+            self.folder, self.recipe, self.step, self.total_steps, task.reported_as, task.tokens_per_sample
+        )
 
     def begin(self) -> None:
-        """Call it before the first step, when the run has been resumed."""
+        """Start the clocks and the measurements. Call it before the first step, after any checkpoint is loaded."""
         self.best.begin(self.step)
         self.timeline.restart()
         if self.recipe.device == "cuda":
@@ -76,14 +82,19 @@ class RunState:
         self._started = time.perf_counter()
 
     def check_resume(self, origin: str, step: int, data: dict[str, Any], classes: Sequence[str] = ()) -> None:
-        """Raise UserError unless this run can continue a saved one. Empty data and classes are not compared.
+        """Raise UserError unless this run can continue a saved one.
 
-        origin: the saved run in messages. data: its `Task.known_by`.
+        Args:
+            origin: What messages call the saved run.
+            step: The step at which it was saved.
+            data: Its `Task.known_by()`. An empty one is not compared.
+            classes: Its class names. If there are none, they are not compared.
         """
         task = self.task
         self.samples_before = data.get("samples", task.samples)
-        if step > (steps := self.recipe.total_steps(self.samples_before)):
-            raise RecipeError(f"{origin} is beyond the {steps} steps of this run")
+        total_steps = self.recipe.total_steps(self.samples_before)
+        if step > total_steps:
+            raise RecipeError(f"{origin} is beyond the {total_steps} steps of this run")
         check_classes(classes, task)
         if data and not task.continues(data):
             raise DataError(f"{origin} was trained on other data: {data}, and not {task.known_by()}")
@@ -101,7 +112,8 @@ class RunState:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._started = time.perf_counter()
         self._seconds_before = state["seconds"]
-        self.code = [*(commit for commit in state["code"] if commit not in self.code), *self.code]
+        earlier_commits = [commit for commit in state["code"] if commit not in self.code]
+        self.code = earlier_commits + self.code
         self.divergence.load_state_dict(state["divergence"])
         if state["best"]:
             self.best.note(state["best"])

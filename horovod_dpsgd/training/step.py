@@ -1,4 +1,4 @@
-"""One training step: begin the communication, compute the gradient, finish the communication, and update."""
+"""Take one training step: begin the communication, compute the gradient, finish the communication, and update."""
 
 import time
 from contextlib import nullcontext
@@ -16,43 +16,51 @@ from horovod_dpsgd.training.task import Batch, split
 
 
 class TrainingStep:
-    """Call it with the job's step and this rank's batch."""
+    """The body of the training loop. Call it with the job's step and this rank's batch.
+
+    Args:
+        state: The run, whose schedule gives the learning rate, and which records the loss.
+        coordinator: Supplies the network, the optimizer and the algorithm's communication.
+    """
 
     def __init__(self, state: RunState, coordinator: Coordinator) -> None:
         self._state = state
         self._coordinator = coordinator
-        self._recipe = recipe = state.recipe
-        self._computing = Stopwatch(recipe.device) if recipe.jitter or recipe.slow_learner else None
+        self._recipe = state.recipe
+        self._stopwatch: Stopwatch | None = None  # times the computation, only to simulate stragglers
+        if self._recipe.jitter or self._recipe.slow_learner:
+            self._stopwatch = Stopwatch(self._recipe.device)
 
     def __call__(self, step: int, batch: Batch) -> None:
         state = self._state
         coordinator = self._coordinator
-        recipe = self._recipe
         lr = state.schedule(step)
         for group in coordinator.optimizer.param_groups:
             group["lr"] = lr
-        coordinator.begin_step()
-        if recipe.diagnostics and step % recipe.diagnostics_every == 0:
+
+        coordinator.begin_step()  # DPSGD starts to send its weights, which overlaps with the computation below
+        if self._recipe.diagnostics and step % self._recipe.diagnostics_every == 0:
             self._log_diagnostics(step, batch, lr)
-        if self._computing:
-            self._simulate_straggler(self._computing)  # before the gradients, which SSGD sends as they come
-        with self._computing or nullcontext():
+        if self._stopwatch:
+            self._simulate_straggler(self._stopwatch)  # before the gradients, which SSGD sends as they come
+        with self._stopwatch or nullcontext():
             coordinator.optimizer.zero_grad()
             loss = self._backward(batch)
-        coordinator.end_step()
+        coordinator.end_step()  # averages the weights or the gradients, and steps the optimizer
+
         state.measured.end_step(step, loss, coordinator.algorithm.exposed_seconds)
         state.log.done(step + 1)
 
     def _backward(self, batch: Batch) -> Tensor:
         """Add the gradient of the batch's mean loss to `p.grad`, in `accumulate` micro-batches; return that loss."""
+        micro_batches = split(batch, self._recipe.accumulate)
         losses = []
-        parts = split(batch, self._recipe.accumulate)
-        for part in parts:
-            with self._coordinator.micro_batch(is_last=part is parts[-1]):
-                loss = self._loss(part) / self._recipe.accumulate
+        for micro_batch in micro_batches:
+            with self._coordinator.micro_batch(is_last=micro_batch is micro_batches[-1]):
+                loss = self._loss(micro_batch) / self._recipe.accumulate
                 loss.backward()
             losses.append(loss.detach())
-        return sum(losses[1:], losses[0])
+        return sum(losses[1:], start=losses[0])  # starting from 0 would launch one more kernel
 
     def _loss(self, batch: Batch) -> Tensor:
         with torch.autocast(self._recipe.device, torch.bfloat16, enabled=self._recipe.amp):
@@ -66,12 +74,12 @@ class TrainingStep:
                 dynamics = diagnostics.measure(algorithm, self._recipe, state.task, self._loss, step, batch, lr)
             state.log.metrics(step + 1, dynamics)
 
-    def _simulate_straggler(self, computing: Stopwatch) -> None:
+    def _simulate_straggler(self, stopwatch: Stopwatch) -> None:
         """Sleep for the delay of `slow_learner` and `jitter`, in proportion to the last step's compute time."""
         recipe = self._recipe
-        own_rank = self._state.learners.rank
-        step = self._coordinator.algorithm.step
-        rank, factor = recipe.slow_rank_and_factor
-        late = delay(factor if rank == own_rank else 1.0, recipe.jitter, recipe.seed, own_rank, step)
-        if late > 0:
-            time.sleep(late * computing.seconds)
+        rank = self._state.learners.rank
+        slow_rank, factor = recipe.slow_rank_and_factor
+        slowdown = factor if rank == slow_rank else 1.0
+        relative_delay = delay(slowdown, recipe.jitter, recipe.seed, rank, self._coordinator.algorithm.step)
+        if relative_delay > 0:
+            time.sleep(relative_delay * stopwatch.seconds)

@@ -1,4 +1,4 @@
-"""A task: the data, the model and the loss of a benchmark. The training loop is the same for all."""
+"""Define `Task`, which gives the training loop its data, model and loss, and `Sampler`, which orders the data."""
 
 from __future__ import annotations
 
@@ -41,7 +41,8 @@ class Score(NamedTuple):
     def of(cls, logits: Tensor, labels: Tensor) -> Score:
         """Return the cross-entropy and the errors of `logits` [N, classes] for the class indices `labels` [N]."""
         loss = nn.functional.cross_entropy(logits.float(), labels, reduction="sum")
-        return cls(float(loss), float((logits.argmax(1) != labels).sum()), len(labels))
+        errors = (logits.argmax(1) != labels).sum()
+        return cls(float(loss), float(errors), len(labels))
 
 
 class Task(ABC):
@@ -106,7 +107,8 @@ class Task(ABC):
 
         The default takes the first samples. Override it if some need more memory than others, as longer texts do.
         """
-        (batch,) = islice(self.train_batches(iter([torch.arange(samples)])), 1)
+        batches = self.train_batches(iter([torch.arange(samples)]))
+        (batch,) = islice(batches, 1)
         return batch
 
     @property
@@ -136,11 +138,15 @@ class Task(ABC):
         Args:
             figures: The evaluation, as `heldout` in `result.json` has it.
         """
-        counts_errors = self.classes != 1 and not math.isnan(figures["error_percent"])
-        parts = [f"top-1 {100 - figures['error_percent']:.2f} %"] if counts_errors else []
+        parts = []
+        if self.classes != 1 and not math.isnan(figures["error_percent"]):
+            parts.append(f"top-1 {100 - figures['error_percent']:.2f} %")
         for name in self.other_errors:
             percent = figures[f"{name}_error_percent"]
-            parts.append(f"top-5 {100 - percent:.2f} %" if name == "top5" else f"{name} error {percent:.2f} %")
+            if name == "top5":
+                parts.append(f"top-5 {100 - percent:.2f} %")
+            else:
+                parts.append(f"{name} error {percent:.2f} %")
         return ", ".join(parts)
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
@@ -181,7 +187,7 @@ class Task(ABC):
 
 
 def to_device(batch: Batch, device: str) -> Batch:
-    """Copy the batch to "cpu" or "cuda"; from pinned memory while the GPU computes."""
+    """Copy the batch to "cpu" or "cuda". From pinned memory, the copy overlaps with the GPU's computation."""
     return tuple(tensor.to(device, non_blocking=True) for tensor in batch)
 
 
@@ -198,14 +204,19 @@ class Part(NamedTuple):
 
 
 class Sampler:
-    """Chooses the training samples of each part of each global batch, for `parts` learners.
-
-    Random order: each epoch has a permutation of its own, drawn from (seed, epoch). Step s takes its s-th `batch`
-    samples, cut into parts. Sequential order: each place in the global batch reads consecutive samples, one a step, and
-    an epoch begins after the last sample of the one before.
+    """Choose the samples that each learner trains on in each step.
 
     All learners together take the same samples whatever their number, each at most once an epoch, and a resumed run
     continues where it stopped. Samples that do not fill a global batch are left out for that epoch.
+
+    Args:
+        samples: The size of the training set.
+        batch: The size of the global batch.
+        parts: The number of learners, each of which gets an equal part of the global batch.
+        seed: The seed of the random order.
+        order: With "random", each epoch has its own permutation, drawn from (seed, epoch), and step s takes its s-th
+            `batch` samples. With "sequential", each position in the global batch reads consecutive samples, one a step,
+            and an epoch begins after the last sample of the one before.
     """
 
     def __init__(self, samples: int, batch: int, parts: int, seed: int, order: Order = "random") -> None:
@@ -213,21 +224,22 @@ class Sampler:
         self.batch = batch
         self.seed = seed
         self.order = order
-        self.local = batch // parts
-        self.steps = samples // batch
+        self.local = batch // parts  # samples in one part
+        self.steps = samples // batch  # in one epoch
         self._permutation = torch.empty(0)
-        self._epoch = -1
+        self._epoch = -1  # of that permutation
 
     def indices(self, part: Part) -> Tensor:
-        """Return the numbers of the samples of one part, [batch / parts]."""
+        """Return the indices of the samples of one part, [batch / parts]."""
         epoch, step = divmod(part.step, self.steps)
-        first = part.part * self.local  # place in the global batch
+        offset = part.part * self.local  # of this part in the global batch
         if self.order == "sequential":
-            places = torch.arange(first, first + self.local)
-            return (epoch * self.steps * self.batch + places * self.steps + step) % self.samples
+            positions = torch.arange(offset, offset + self.local)
+            epoch_start = epoch * self.steps * self.batch
+            return (epoch_start + positions * self.steps + step) % self.samples
+
         if epoch != self._epoch:
-            permutation = torch.randperm(self.samples, generator=generator("data", self.seed, epoch))
-            self._permutation = permutation
+            self._permutation = torch.randperm(self.samples, generator=generator("data", self.seed, epoch))
             self._epoch = epoch
-        first += step * self.batch
-        return self._permutation[first : first + self.local]
+        start = step * self.batch + offset
+        return self._permutation[start : start + self.local]

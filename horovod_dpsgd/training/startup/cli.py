@@ -1,12 +1,12 @@
-"""The command line that all `benchmarks/*/train.py` share."""
+"""Run a training program from its command line. Every `benchmarks/*/train.py` calls `main`."""
 
 import logging
 import os
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -48,51 +48,76 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
         recipe_folder: The folder in which `--recipe NAME` finds `NAME.yaml`.
         default_recipe: The recipe to use without `--recipe`.
     """
-    handler = logging.StreamHandler()
-    handler.addFilter(_should_log)
-    logging.basicConfig(format="%(message)s", level=logging.INFO, handlers=[handler])
-    # All processes find these errors. One per host prints them, because hosts may differ
-    reporting_errors = partial(exit_on_user_error, speaks=environment_local_rank() == 0)
-    with reporting_errors():
+    _configure_logging()
+    with _reporting_errors():
         args = parser(description, default_recipe, recipe_folder, tasks).parse_args()
 
-    @reporting_errors()
     def checked_recipe(of_job: str = "") -> Recipe:
-        recipe = read_recipe(args, recipe_folder, default_recipe, of_job=of_job)
-        if recipe.task not in tasks:
-            raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
-        if is_elastic():
-            check_recipe(recipe)
-        return recipe
+        with _reporting_errors():
+            recipe = read_recipe(args, recipe_folder, default_recipe, of_job=of_job)
+            if recipe.task not in tasks:
+                raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
+            if is_elastic():
+                check_recipe(recipe)
+            return recipe
 
+    requests = Requests()
+    handling_signals: AbstractContextManager[object]
     if is_elastic():
-        lacks_recipe = args.resume and args.output and not os.path.exists(args.output / CONFIG)
-        own = None if lacks_recipe else checked_recipe()
-        learners = init()
-        leader = cast(ElasticLearners, learners).leader
-        recipe = job_recipe.adopt(leader, own or checked_recipe(job_recipe.share(leader, None)))
+        learners, recipe = _join_elastic_job(args, checked_recipe)
+        handling_signals = nullcontext()  # `checkpointing()` does it there
     else:
         recipe = checked_recipe()
-        with reporting_errors():
-            learners = connect()
-            recipe.check_launcher(learners.group.uses_mpi)
-        hardware.use_threads(replace(learners, stall_timeout=recipe.stall_timeout))
-
+        learners = _connect_fixed_group(recipe)
+        handling_signals = requests.listening()
     learners = replace(learners, stall_timeout=recipe.stall_timeout)
-    requests = Requests()
-    with nullcontext() if is_elastic() else requests.listening():  # there `checkpointing()` handles the signals
+
+    with handling_signals:
         with _preparing(learners.fixed_group):
             trainer = prepare(args, recipe, tasks[recipe.task], learners, requests)
         if trainer:
             _train(trainer)
 
 
+def _reporting_errors() -> AbstractContextManager[None]:
+    """Exit if the block raises a UserError. All ranks find it, but one per host prints it, because hosts may differ."""
+    return exit_on_user_error(speaks=environment_local_rank() == 0)
+
+
+def _connect_fixed_group(recipe: Recipe) -> Learners:
+    """Connect the ranks that mpirun or torchrun has started, and divide the host's cores among them."""
+    with _reporting_errors():
+        learners = connect()
+        recipe.check_launcher(learners.group.uses_mpi)
+    hardware.use_threads(replace(learners, stall_timeout=recipe.stall_timeout))
+    return learners
+
+
+def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) -> tuple[Learners, Recipe]:
+    """Join an elastic job, and return its learners and the recipe that they agree on.
+
+    Args:
+        args: The command line.
+        checked_recipe: Reads this host's recipe, or the job's if it is given that as text.
+    """
+    # A host that resumes without a copy of the run folder can only get the recipe from the others.
+    lacks_recipe = args.resume and args.output and not os.path.exists(args.output / CONFIG)
+    recipe = None if lacks_recipe else checked_recipe()
+    learners = init()
+    leader = cast(ElasticLearners, learners).leader
+    if recipe is None:
+        recipe = checked_recipe(job_recipe.share(leader, None))
+    return learners, job_recipe.adopt(leader, recipe)
+
+
 @contextmanager
 def _preparing(ranks: Learners) -> Iterator[None]:
-    """Show that the block is at work. End the job if it raises a UserError, which all these ranks must do alike."""
+    """Show a progress bar during the block. End the job if it raises a UserError, which all ranks must do alike."""
     try:
-        with ranks.whereabouts.starting(), bar("preparing", unit="") if ranks.rank == 0 else nullcontext():
-            yield
+        with ranks.whereabouts.starting():
+            progress = bar("preparing", unit="") if ranks.rank == 0 else nullcontext()
+            with progress:
+                yield
     except UserError as error:
         refuse(ranks, error)
 
@@ -115,7 +140,15 @@ def _train(trainer: Trainer) -> None:
         print(messages.time_split(trainer.state, result), messages.summary(trainer.task, result), sep="\n", flush=True)
 
 
+def _configure_logging() -> None:
+    handler = logging.StreamHandler()
+    handler.addFilter(_should_log)
+    logging.basicConfig(format="%(message)s", level=logging.INFO, handlers=[handler])
+
+
 def _should_log(record: logging.LogRecord) -> bool:
-    """Of other installed libraries only warnings are shown: the hub's client, for one, logs every HTTP request."""
-    installed = not {"site-packages", "dist-packages"}.isdisjoint(Path(record.pathname).parts)
-    return record.levelno >= logging.WARNING or not installed or record.name.startswith(("horovod_dpsgd", "benchmarks"))
+    """Show only the warnings of other installed libraries: the hub's client, for one, logs every HTTP request."""
+    if record.levelno >= logging.WARNING or record.name.startswith(("horovod_dpsgd", "benchmarks")):
+        return True
+    folders = Path(record.pathname).parts
+    return "site-packages" not in folders and "dist-packages" not in folders
