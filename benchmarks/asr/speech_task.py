@@ -1,4 +1,4 @@
-"""Classification of speech frames by tied state, with the paper's acoustic model and prepared speech."""
+"""Supply the data, model and loss of the paper's speech experiments, which classify each frame by its tied state."""
 
 from collections.abc import Iterable, Iterator
 from pathlib import Path
@@ -25,21 +25,22 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
 EVALUATION_LOGITS = {"cpu": 2**23, "cuda": 2**27}  # in a held-out batch: 32 MB, 512 MB
-# unless the recipe sets them
-SYNTHETIC_INPUT = 120
-SYNTHETIC_STATES = 5_000
+SYNTHETIC_INPUT = 120  # unless the recipe sets model_options.input
+SYNTHETIC_STATES = 5_000  # unless the recipe sets model_options.states
 SYNTHETIC_SAMPLES = {"swb300": 4_000_000, "swb2000": 30_000_000}  # Section 4.2; other tasks have 50,000
 HOURS = {"swb300": 300, "swb2000": 2000}  # Section 4.2
 SYNTHETIC_HELDOUT = 200
 
 
 class DataOptions(Options):
-    """A recipe's data_options.
+    """The `data_options` of a speech recipe. Phone states and masks need speech that was prepared from audio.
 
-    unroll: frames in a sub-sequence; heldout: evaluate on this many held-out ones, evenly spread (default: all);
-    targets: classify frames by tied state, or by phone state (phones.py); frequency_mask: in training, hide two bands
-    of up to this many mel bins, as SpecAugment does. Phone states and masks need speech that was prepared from audio.
-    interim_samples: the held-out sub-sequences in an evaluation during training (null: as in the final one).
+    Attributes:
+        unroll: The number of frames in a sub-sequence.
+        heldout: Evaluate on this many held-out sub-sequences, evenly spread (default: all).
+        interim_samples: The held-out sub-sequences in an evaluation during training (null: as in the final one).
+        targets: Classify frames by tied state, or by phone state (phones.py).
+        frequency_mask: In training, hide two bands of up to this many mel bins, as SpecAugment does.
     """
 
     unroll: int = Field(21, gt=0)
@@ -71,121 +72,157 @@ class SpeechTask(Task):
     """Classify each frame of speech by its tied state.
 
     A sample is a sub-sequence of frames, and a batch has frames [B, T, D] and states [B, T]. Loss and error are means
-    over frames. If it is known which states are silence, frames of speech are also scored separately. `levels` holds
-    the losses of guessing by frequency on the evaluated frames.
+    over frames. If it is known which states are silence, frames of speech are also scored separately.
 
-    model: "bilstm". model_options: the arguments of `AcousticModel`. The defaults of states and input are those of the
-    data. targets: those of a trained model, to score it on other data. Frames in states that it lacks are left out.
-    split: the split of these data to score.
+    Args:
+        recipe: The run's recipe. Its `model_options` are the arguments of `AcousticModel`, of which `input` and
+            `states` default to those of the data.
+        may_fetch: Whether this rank prints remarks. One rank of each host does.
+        targets: The states of a trained model, to score it on other data. Frames in states that it lacks are left out.
+        split: The split of these data to score.
     """
+
+    train: "SubSequences | RandomSpeech"
+    heldout: "SubSequences | RandomSpeech"
+    prepared: Prepared | None = None  # None for synthetic speech
+    own_network: OwnNetwork | None = None  # if the model is FILE.py:NAME
+    silence: Tensor | None = None  # whether each state is silence, bool [K]
+    heldout_has_changed = False  # since the run began
+    _outputs: np.ndarray  # the model's output for each state of the data
 
     def __init__(
         self, recipe: Recipe, may_fetch: bool = True, targets: Targets | None = None, split: str = "heldout"
     ) -> None:
+        self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
         if recipe.model != "bilstm" and not recipe.has_model_file:
             raise RecipeError(f"task {recipe.task} supports only the model bilstm, or your own as FILE.py:NAME")
-        self.recipe = recipe
-        self.train: SubSequences | RandomSpeech
-        self.heldout: SubSequences | RandomSpeech
-        self.silence: Tensor | None = None  # whether each state is silence, bool [K]
-        self.levels: dict[str, float] = {}
-        self.prepared: Prepared | None = None
         self.targets = targets
+        self.levels: dict[str, float] = {}  # the losses of guessing by frequency, on the evaluated frames
         if recipe.synthetic:
-            self._use_synthetic()
+            self._load_synthetic()
         else:
-            self._use_prepared(split)
+            self._load_prepared(split)
         self.samples = len(self.train)
+
         remark = say if may_fetch else lambda _line: None
         if "unbounded_evaluations" not in recipe.legacy:
             limit = self.options.interim_samples
-            heldout = len(self.chosen_heldout)
-            self.interim_samples = interim.size(recipe, limit, heldout, "sub-sequences", remark)
+            self.interim_samples = interim.size(recipe, limit, len(self.chosen_heldout), "sub-sequences", remark)
+
         self.record = DataRecord.load(recipe.stored_run)
-        self.heldout_has_changed = False
         if self.record and self.prepared and self.record.heldout.digests.size:
             self.heldout_has_changed = not np.array_equal(self.record.heldout.digests, self.prepared.digests("heldout"))
         if self.heldout_has_changed:
             remark(f"warning: {recipe.data_dir} holds out other utterances than the run began with")
 
     def save_data_record(self, folder: Path) -> None:
-        if (prepared := self.prepared) and not self.record:
-            train, heldout = (
-                Part(split, prepared.manifest.data, np.empty(0, bytes), np.empty(0, np.int64), prepared.digests(part))
-                for part, split in (("train", "train"), ("heldout", prepared.manifest.heldout_split))
-            )
-            DataRecord((), train, heldout).save(folder)
+        prepared = self.prepared
+        if not prepared or self.record:
+            return
+        manifest = prepared.manifest
+        no_names = np.empty(0, bytes)  # utterances are recognized by their digests alone
+        no_labels = np.empty(0, np.int64)
+        train = Part("train", manifest.data, no_names, no_labels, prepared.digests("train"))
+        heldout = Part(manifest.heldout_split, manifest.data, no_names, no_labels, prepared.digests("heldout"))
+        DataRecord((), train, heldout).save(folder)
 
-    def _use_synthetic(self) -> None:
+    # ---- loading ----
+
+    def _load_synthetic(self) -> None:
         states = PHONE_STATES if self.options.targets == "phone-states" else SYNTHETIC_STATES
         self._choose_model(input=SYNTHETIC_INPUT, states=states)
-        sizes = self.options.unroll, self.dimensions.input, self.classes
         samples = SYNTHETIC_SAMPLES.get(self.recipe.task, 50_000)
-        self.train, self.heldout = (RandomSpeech(count, *sizes) for count in (samples, SYNTHETIC_HELDOUT))
+        self.train = RandomSpeech(samples, self.options.unroll, self.dimensions.input, self.classes)
+        self.heldout = RandomSpeech(SYNTHETIC_HELDOUT, self.options.unroll, self.dimensions.input, self.classes)
         self.data = "synthetic speech"
-        self._outputs: np.ndarray = np.arange(self.classes)  # the model's output for each state of the data
+        self._outputs = np.arange(self.classes)
         self._choose_heldout()
 
-    def _use_prepared(self, split: str) -> None:
-        if self.recipe.data_dir is None:
-            raise DataError(
-                f"task {self.recipe.task} needs --data-dir DIR, made by benchmarks/asr/prepare.py (or --synthetic)"
-            )
-        folder = self.recipe.data_dir / self.recipe.task  # if the folder holds several data sets
-        self.prepared = prepared = Prepared(folder if folder.is_dir() else self.recipe.data_dir, split)
-        manifest = prepared.manifest
-        hours = manifest.parts["train"].hours
-        expected = HOURS.get(self.recipe.task, 0)
-        if hours < expected / 2 and not self.targets:  # so that results on other speech are not reported under its name
-            raise DataError(
-                f"{prepared.folder} has {hours:.3g} hours to train on, but {self.recipe.task} has {expected}: is it "
-                f"another data set? (task speech accepts any; DIR/{self.recipe.task} is used if it exists)"
-            )
-        self.targets = targets = self.targets or Targets.of(prepared, self.options.targets == "phone-states")
-        self._outputs, used = targets.outputs_for(prepared), len(targets.counts)
-        if self.options.frequency_mask and not manifest.is_from_audio:
+    def _load_prepared(self, split: str) -> None:
+        prepared = self._open_prepared(split)
+        targets = self.targets or Targets.of(prepared, self.options.targets == "phone-states")
+        self.prepared = prepared
+        self.targets = targets
+        self._outputs = targets.outputs_for(prepared)
+        if self.options.frequency_mask and not prepared.manifest.is_from_audio:
             raise RecipeError("the mel bins of Kaldi's features are unknown: --set data_options.frequency_mask=0")
-        self._choose_model(input=manifest.dimension, states=used)
-        features = self.dimensions.input
-        states = self.classes
-        if features != manifest.dimension:
-            streams = ", ".join(f"{name} {dimension}" for name, dimension in manifest.streams.items())
-            raise RecipeError(f"model_options.input: {features}, but the data have {manifest.dimension} ({streams})")
-        if states < used:
-            raise RecipeError(f"model_options.states: {states}, but the data have {used}")
-        train, heldout = (SubSequences(part, self.options.unroll) for part in (prepared.train, prepared.heldout))
-        if not len(train) or not len(heldout):
-            raise DataError(f"{prepared.folder} has no utterance of {self.options.unroll} frames in one of its parts")
+
+        used_states = len(targets.counts)
+        self._choose_model(input=prepared.manifest.dimension, states=used_states)
+        self._check_model_fits(prepared, used_states)
         if targets.silence is not None:
             self.silence = torch.zeros(self.classes, dtype=torch.bool)
             self.silence[targets.silence] = True
             self.groups = ("speech",)
-        kind = self.options.targets.replace("-", " ")
-        self.data = f"{manifest.data}, {len(train):,} x {self.options.unroll} frames, {used:,} {kind}"
-        self.train = train
-        self.heldout = heldout
-        self._choose_heldout()
-        evaluated = merge_counts(heldout.counts(self.chosen_heldout, len(self._outputs)), self._outputs, used)
-        if not evaluated.any():
-            raise DataError(f"the model has none of the held-out states of {prepared.folder}")
-        self.levels = levels(targets.counts, evaluated, targets.silence)
 
-    def _choose_model(self, **of_data: int) -> None:
-        self.own_network = own_network(self.recipe, **of_data) if self.recipe.has_model_file else None
-        options = {} if self.own_network else self.recipe.model_options
-        self.dimensions = parse(Dimensions, "model_options", of_data | options)
-        self.classes = self.dimensions.states
+        unroll = self.options.unroll
+        self.train = SubSequences(prepared.train, unroll)
+        self.heldout = SubSequences(prepared.heldout, unroll)
+        if not len(self.train) or not len(self.heldout):
+            raise DataError(f"{prepared.folder} has no utterance of {unroll} frames in one of its parts")
+        kind = self.options.targets.replace("-", " ")
+        self.data = f"{prepared.manifest.data}, {len(self.train):,} x {unroll} frames, {used_states:,} {kind}"
+
+        self._choose_heldout()
+        frames_by_state = self.heldout.counts(self.chosen_heldout, len(self._outputs))
+        frames_by_output = merge_counts(frames_by_state, self._outputs, used_states)
+        if not frames_by_output.any():
+            raise DataError(f"the model has none of the held-out states of {prepared.folder}")
+        self.levels = levels(targets.counts, frames_by_output, targets.silence)
+
+    def _open_prepared(self, split: str) -> Prepared:
+        """Open the folder that `prepare.py` has written for this task."""
+        task = self.recipe.task
+        if self.recipe.data_dir is None:
+            raise DataError(f"task {task} needs --data-dir DIR, made by benchmarks/asr/prepare.py (or --synthetic)")
+        folder = self.recipe.data_dir
+        if (folder / task).is_dir():  # the folder holds several data sets
+            folder = folder / task
+        prepared = Prepared(folder, split)
+
+        hours = prepared.manifest.parts["train"].hours
+        expected = HOURS.get(task, 0)
+        if hours < expected / 2 and not self.targets:  # so that results on other speech are not reported under its name
+            raise DataError(
+                f"{prepared.folder} has {hours:.3g} hours to train on, but {task} has {expected}: is it "
+                f"another data set? (task speech accepts any; DIR/{task} is used if it exists)"
+            )
+        return prepared
+
+    def _check_model_fits(self, prepared: Prepared, used_states: int) -> None:
+        """Raise RecipeError if the `model_options` set an input or an output that does not fit the data."""
+        manifest = prepared.manifest
+        features = self.dimensions.input
+        if features != manifest.dimension:
+            streams = ", ".join(f"{name} {dimension}" for name, dimension in manifest.streams.items())
+            raise RecipeError(f"model_options.input: {features}, but the data have {manifest.dimension} ({streams})")
+        if self.classes < used_states:
+            raise RecipeError(f"model_options.states: {self.classes}, but the data have {used_states}")
 
     def _choose_heldout(self) -> None:
         available = len(self.heldout)
         self.chosen_heldout = interim.evenly_spread(self.options.heldout, available)
-        self.heldout_samples = wanted = len(self.chosen_heldout)
-        if wanted < available:
-            self.data += f"; {wanted:,} of {available:,} held out"
+        self.heldout_samples = len(self.chosen_heldout)
+        if self.heldout_samples < available:
+            self.data += f"; {self.heldout_samples:,} of {available:,} held out"
+
+    # ---- model ----
+
+    def _choose_model(self, input: int, states: int) -> None:
+        """Set the model's dimensions: those of the data, unless the `model_options` set others."""
+        dimensions = {"input": input, "states": states}
+        if self.recipe.has_model_file:  # the `model_options` are then that network's arguments
+            self.own_network = own_network(self.recipe, input, states)
+        else:
+            dimensions |= self.recipe.model_options
+        self.dimensions = parse(Dimensions, "model_options", dimensions)
+        self.classes = self.dimensions.states
 
     def make_model(self) -> nn.Module:
-        return self.own_network.make() if self.own_network else AcousticModel(**dict(self.dimensions))
+        if self.own_network:
+            return self.own_network.make()
+        return AcousticModel(**dict(self.dimensions))
 
     def save_config(self, model: nn.Module, folder: Path) -> dict[str, str]:
         exporting.save_files(self.prepared, self.targets, folder, self.own_network)
@@ -207,22 +244,25 @@ class SpeechTask(Task):
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         for chosen in indices:
-            yield self._batch(*self.train.take(chosen.numpy()))
+            frames, states = self.train.take(chosen.numpy())
+            yield self._batch(frames, states)
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        batch = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.unroll * self.classes))
+        batch_size = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.unroll * self.classes))
         if part == "train":
             source = self.train
-            chosen = np.arange(self.samples)
-            batch = min(batch, self.recipe.samples_at_once(shards))  # for gradients, which need more memory
+            samples = np.arange(self.samples)
+            batch_size = min(batch_size, self.recipe.samples_at_once(shards))  # gradients need more memory
         else:
             source = self.heldout
-            chosen = self.chosen_heldout
+            samples = self.chosen_heldout
         if part == "interim":
-            chosen = chosen[interim.evenly_spread(self.interim_samples, len(chosen))]
-        local = chosen[shard::shards]
-        for at in range(0, len(local), batch):
-            yield self._batch(*source.take(local[at : at + batch]))
+            samples = samples[interim.evenly_spread(self.interim_samples, len(samples))]
+
+        local = samples[shard::shards]
+        for start in range(0, len(local), batch_size):
+            frames, states = source.take(local[start : start + batch_size])
+            yield self._batch(frames, states)
 
     def _batch(self, frames: np.ndarray, states: np.ndarray) -> Batch:
         return torch.from_numpy(frames), torch.from_numpy(self._outputs[states])
@@ -231,10 +271,13 @@ class SpeechTask(Task):
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         frames, states = batch
-        if 1 < (stack := self.dimensions.stack) <= self.options.unroll and model.training:
-            first = int(torch.randint(stack, ()))  # so that each epoch stacks other frames together
-            frames, states = (each.narrow(1, first, self.options.unroll - stack + 1) for each in batch)
-        if self.options.frequency_mask and model.training:
+        stack = self.dimensions.stack
+        if model.training and 1 < stack <= self.options.unroll:
+            start = int(torch.randint(stack, ()))  # so that each epoch stacks other frames together
+            length = self.options.unroll - stack + 1
+            frames = frames.narrow(1, start, length)
+            states = states.narrow(1, start, length)
+        if model.training and self.options.frequency_mask:
             frames = mask_frequencies(frames, self.options.frequency_mask)
         return F.cross_entropy(model(frames).flatten(0, 1), states.flatten())
 
@@ -242,19 +285,18 @@ class SpeechTask(Task):
         frames, states = batch
         logits = model(frames).float().flatten(0, 1)
         states = states.flatten()
-        losses = F.cross_entropy(logits, states, reduction="none")
-        wrong = logits.argmax(1) != states
         known = states != UNKNOWN
-        losses = losses[known]
-        wrong = wrong[known]
-        states = states[known]
-        everything = Score(float(losses.double().sum()), float(wrong.sum()), len(states))
+        losses = F.cross_entropy(logits, states, reduction="none")[known]
+        wrong = (logits.argmax(1) != states)[known]
+        score = Score(float(losses.double().sum()), float(wrong.sum()), len(losses))
         if self.silence is None:
-            return everything
-        speech = ~self.silence.to(states.device)[states]
-        return everything._replace(
-            groups=(Score(float(losses[speech].double().sum()), float(wrong[speech].sum()), float(speech.sum())),)
+            return score
+
+        is_speech = ~self.silence.to(states.device)[states[known]]
+        of_speech = Score(
+            float(losses[is_speech].double().sum()), float(wrong[is_speech].sum()), float(is_speech.sum())
         )
+        return score._replace(groups=(of_speech,))
 
     def heldout_figures(self, loss: float) -> dict[str, float]:
         """Return the losses of guessing by frequency.
@@ -276,9 +318,10 @@ def mask_frequencies(frames: Tensor, widest: int) -> Tensor:
     mels = frames.shape[2] // 3
     device = frames.device
     widths = torch.randint(widest + 1, (len(frames), 2, 1), device=device)
-    firsts = (torch.rand(widths.shape, device=device) * (mels + 1 - widths)).long()
+    starts = (torch.rand(widths.shape, device=device) * (mels + 1 - widths)).long()
     bins = torch.arange(frames.shape[2], device=device) % mels
-    return frames.masked_fill(((bins >= firsts) & (bins < firsts + widths)).any(1, keepdim=True), 0)
+    in_band = (bins >= starts) & (bins < starts + widths)  # [B, 2 bands, 3 * mel bins]
+    return frames.masked_fill(in_band.any(1, keepdim=True), 0)
 
 
 class RandomSpeech:

@@ -1,4 +1,4 @@
-"""The speech tasks, by their names in recipes."""
+"""Map the `task` of a recipe to the class that supplies its speech, model and loss."""
 
 from benchmarks.asr.speech_task import SpeechTask
 

@@ -1,4 +1,4 @@
-"""Speech: train one acoustic model by one algorithm.
+"""Train an acoustic model with one of the distributed algorithms.
 
     mpirun -np 16 --oversubscribe python benchmarks/asr/train.py --recipe speech-cpu --algo dpsgd --data-dir PREPARED
     horovodrun -np 16 -H host1:8,host2:8 python benchmarks/asr/train.py --recipe swb300 --algo dpsgd --data-dir PREPARED
@@ -17,11 +17,12 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parents[1]))
+sys.path.insert(0, str(HERE.parents[1]))  # so that the script runs from a clone, without an installation
 
 from benchmarks.common import early  # noqa: E402
 
 if __name__ == "__main__":
+    # PyTorch takes seconds to import, so --help and mistyped options are answered before the imports below.
     early.check_arguments(__doc__, "speech-cpu", "train", "asr", recipes=HERE / "recipes")
 
     from benchmarks.asr.tasks import TASKS

@@ -1,4 +1,4 @@
-"""Supervised fine-tuning on conversations."""
+"""Supply the data and loss for supervised fine-tuning on conversations."""
 
 import math
 import zlib
@@ -23,7 +23,10 @@ LOGITS_AT_ONCE = 256  # tokens whose logits exist at the same time in training
 
 
 class ChatTask(LanguageTask):
-    """Trains a language model on the answers in conversations. Each conversation is one sample.
+    """Train a language model on the answers in conversations. Each conversation is one sample.
+
+    A sample is an array of numbers, each of which holds a token in the bits `TOKEN`, and has the bit `ANSWER` set if
+    that token is trained on.
 
     A batch holds the tokens [B, block_size], a mask of the answers, and their mean length in the batch [B]. Tokens are
     padded on the right, so a causal model needs no attention mask.
@@ -35,24 +38,26 @@ class ChatTask(LanguageTask):
     def _read(self, may_fetch: bool) -> None:
         if self.recipe.synthetic or self.options.vocabulary:
             raise RecipeError("task chat takes neither --synthetic nor data_options.vocabulary: use --set task=text")
-        train, heldout, title = self._text(may_fetch)
-        self.classes, self.train = train.vocabulary, self._samples(train, "train")
+        train, heldout, title = self._load_tokens(may_fetch)
+        self.classes = train.vocabulary
+        self.train = self._samples(train, "train")
         checksums = np.array([zlib.crc32(sample) for sample in self.train])
+        self.checksum = int(key_of(checksums.tolist())[:8], 16)
         if heldout:
             self.heldout = self._samples(heldout, self.options.heldout)
-        else:  # unlike the end of a sorted file, this is a fair sample
-            chosen = checksums.argsort(kind="stable")[: math.ceil(HELD_OUT * len(checksums))]
-            with_copies = np.flatnonzero(np.isin(checksums, checksums[chosen]))
-            if "unrecorded_splits" not in self.recipe.legacy and len(chosen) < len(with_copies) < len(checksums):
-                chosen = with_copies
-            self.train, self.heldout = np.delete(self.train, chosen), self.train[chosen]
-        self.samples, self.checksum = len(self.train), int(key_of(checksums.tolist())[:8], 16)
+        else:
+            chosen = self._choose_heldout(checksums)
+            self.heldout = self.train[chosen]
+            self.train = np.delete(self.train, chosen)
+        self.samples = len(self.train)
         self.recipe.steps_per_epoch(self.samples)  # raises if they do not fill a batch
-        self.mean_length = sum(np.count_nonzero(sample & ANSWER) for sample in self.train) / self.samples  # of answers
+
+        answer_tokens = sum(np.count_nonzero(sample & ANSWER) for sample in self.train)
+        self.mean_length = answer_tokens / self.samples
         self._choose_evaluated()
-        predicted = np.concatenate([sample[sample & ANSWER > 0] & TOKEN for sample in self.heldout[self.evaluated]])
         self.entropy = unigram.entropy(train.counts)
-        self.unigram_loss = unigram.cross_entropy(np.bincount(predicted, minlength=self.classes), train.counts)
+        self.unigram_loss = unigram.cross_entropy(self._count_predicted_tokens(), train.counts)
+
         held_out = len(self.evaluated)
         self.data = f"{title}, {self.samples:,} conversations (checksum {self.checksum:08x}); held out: {held_out:,}"
         if not self.options.equal_token_weights:
@@ -61,15 +66,35 @@ class ChatTask(LanguageTask):
         if may_fetch:
             self.say(f"the first sample, with the trained tokens in [[ ]]: {self.marked(self.train[0])!r}")
 
+    def _choose_heldout(self, checksums: np.ndarray) -> np.ndarray:
+        """Return the indices of the conversations to hold out: those with the lowest checksums, and their copies.
+
+        Unlike the end of a sorted file, they are a fair sample.
+        """
+        count = math.ceil(HELD_OUT * len(checksums))
+        chosen = checksums.argsort(kind="stable")[:count]
+        with_copies = np.flatnonzero(np.isin(checksums, checksums[chosen]))
+        if "unrecorded_splits" not in self.recipe.legacy and len(chosen) < len(with_copies) < len(checksums):
+            return with_copies
+        return chosen
+
+    def _count_predicted_tokens(self) -> np.ndarray:
+        """Return how often each token occurs in the answers of the evaluated conversations."""
+        answers = [sample[(sample & ANSWER) > 0] for sample in self.heldout[self.evaluated]]
+        return np.bincount(np.concatenate(answers) & TOKEN, minlength=self.classes)
+
     def _samples(self, tokens: Tokens, part: str) -> np.ndarray:
         """Return the truncated conversations that have an answer, as an array of views of the mapped file."""
         size = self.options.block_size
-        whole = np.split(np.asarray(tokens.numbers), np.flatnonzero(tokens.numbers >= FIRST))[1:]
-        kept = [sample[:size] for sample in whole if (sample[:size] & ANSWER).any()]
+        starts = np.flatnonzero(tokens.numbers >= FIRST)
+        conversations = np.split(np.asarray(tokens.numbers), starts)[1:]  # nothing precedes the first start
+        kept = [sample[:size] for sample in conversations if (sample[:size] & ANSWER).any()]
+
+        truncated = sum(len(sample) > size for sample in conversations)
+        left_out = len(conversations) - len(kept)
         summary = (
-            f"{part}: {sum(len(sample) > size for sample in whole):,} of {len(whole):,} conversations are cut to "
-            f"{size} tokens (data_options.block_size), and {len(whole) - len(kept):,} are left out because they have "
-            "no answer to train on"
+            f"{part}: {truncated:,} of {len(conversations):,} conversations are cut to {size} tokens "
+            f"(data_options.block_size), and {left_out:,} are left out because they have no answer to train on"
         )
         if not kept:
             raise DataError("; ".join([summary, *tokens.warnings]))
@@ -89,19 +114,27 @@ class ChatTask(LanguageTask):
 
     def largest_batch(self, samples: int) -> Batch:
         lengths = np.fromiter(map(len, self.train), np.int64)
-        return self._batch(self.train[np.resize(np.argsort(-lengths), samples)])
+        longest = np.resize(np.argsort(-lengths), samples)  # repeats conversations if there are too few
+        return self._batch(self.train[longest])
 
     def _batch(self, samples: np.ndarray) -> Batch:
         padded = [np.pad(sample, (0, self.options.block_size - len(sample))) for sample in samples]
         numbers = torch.from_numpy(np.array(padded, np.int64))
-        is_answer = numbers & ANSWER > 0
-        return numbers & TOKEN, is_answer, is_answer.sum(1).float().mean().repeat(len(samples))
+        is_answer = (numbers & ANSWER) > 0
+        mean_length = is_answer.sum(1).float().mean()
+        return numbers & TOKEN, is_answer, mean_length.repeat(len(samples))  # repeated, so that micro-batches get it
 
     def _features(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Callable[[Tensor], Tensor], Tensor]:
-        """Return `models.logits_at` the positions that predict an answer, and the target tokens [N]."""
+        """Run the model up to its output layer, whose logits may be too large to compute at once.
+
+        Returns:
+            The features at the N positions that predict a token of an answer, the function that converts features to
+            logits, and the target tokens [N].
+        """
         tokens, is_answer, _ = batch
-        last = int(is_answer.nonzero()[:, 1].max())
-        return *models.logits_at(model, tokens[:, :last], is_answer[:, 1 : last + 1]), tokens[is_answer]
+        last = int(is_answer.nonzero()[:, 1].max())  # nothing after the last answer is needed
+        features, to_logits = models.logits_at(model, tokens[:, :last], is_answer[:, 1 : last + 1])
+        return features, to_logits, tokens[is_answer]
 
     def _predictions(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
         features, to_logits, targets = self._features(model, batch)
@@ -114,9 +147,10 @@ class ChatTask(LanguageTask):
             return F.cross_entropy(to_logits(features).float(), targets, reduction="sum")
 
         chunks = zip(features.split(LOGITS_AT_ONCE), targets.split(LOGITS_AT_ONCE), strict=True)
+        # Checkpointing frees each chunk's logits, and computes them again in the backward pass.
         losses = [checkpoint(summed_loss, *chunk, use_reentrant=False) for chunk in chunks]
         # A mean over each micro-batch would make the tokens' weights depend on `accumulate`.
-        *_, mean_lengths = batch
+        _, _, mean_lengths = batch
         mean = torch.stack(losses).sum() / mean_lengths.sum()
         if not self.options.equal_token_weights:
             return mean

@@ -1,4 +1,4 @@
-"""Causal language modeling: predict the next token, in blocks of a text."""
+"""Supply the data, model and loss for causal language modeling: predicting the next token in blocks of a text."""
 
 import math
 import shlex
@@ -46,19 +46,23 @@ HELD_OUT = 0.05  # share of the training text that is held out if there is no va
 
 
 class DataOptions(Options):
-    """A recipe's data_options. Set vocabulary or tokenizer; a model hf:NAME otherwise uses its own tokenizer.
+    """The `data_options` of a language model's recipe.
 
-    block_size: tokens in a sample. The task chat truncates longer conversations.
-    vocabulary: train a tokenizer with this many tokens on the text.
-    tokenizer: use an existing tokenizer: a file, a folder or a name on the hub.
-    text_column: the column of tables to read (default: the first known layout that they have).
-    prompt_column, answer_column: two columns to read instead, as a user's message and the answer to it.
-    order: of the blocks in training: "random", reshuffled every epoch, or "sequential", in the order of the text, where
-        each learner reads its own stretches.
-    heldout: the part of the text to evaluate on.
-    heldout_blocks: evaluate on this many of its blocks, evenly spread (default: all).
-    interim_samples: the held-out samples in an evaluation during training (null: as in the final one).
-    equal_token_weights: whether a chat's token weighs the same in every batch.
+    Set `vocabulary` or `tokenizer`. With neither, a model hf:NAME uses its own tokenizer.
+
+    Attributes:
+        block_size: The number of tokens in a sample. The task chat truncates longer conversations.
+        vocabulary: Train a tokenizer with this many tokens on the text.
+        tokenizer: Use an existing tokenizer: a file, a folder or a name on the hub.
+        text_column: The column of tables to read (default: the first known layout that they have).
+        prompt_column: A column to read instead, as a user's message.
+        answer_column: The column with the answer to that message.
+        order: The order of the blocks in training: "random", reshuffled every epoch, or "sequential", in the order of
+            the text, where each learner reads its own stretches.
+        heldout: The part of the text to evaluate on.
+        heldout_blocks: Evaluate on this many of its blocks, evenly spread (default: all).
+        interim_samples: The held-out samples in an evaluation during training (null: as in the final one).
+        equal_token_weights: Whether a chat's token weighs the same in every batch.
     """
 
     block_size: int = Field(256, ge=4)
@@ -74,6 +78,7 @@ class DataOptions(Options):
     equal_token_weights: bool = False
 
     def columns(self) -> tuple[str, ...]:
+        """Return the columns that the options name: none, that of the text, or those of the prompt and the answer."""
         named = tuple(filter(None, (self.text_column, self.prompt_column, self.answer_column)))
         if named not in ((), (self.text_column,), (self.prompt_column, self.answer_column)):
             raise RecipeError("data_options: set either text_column, or both prompt_column and answer_column")
@@ -88,10 +93,13 @@ class LanguageTask(Task):
     Loss and error are means over tokens. Diverged runs do not end at ln K here, but at the loss of guessing by token
     frequencies. So `chance_loss` is the entropy of these frequencies in the training text.
 
-    scored: tokens to evaluate a trained model on, in place of the recipe's data. Such a task cannot train.
+    Args:
+        recipe: The run's recipe. Its `data_options` are described in `DataOptions`.
+        may_fetch: Whether this rank downloads missing files and prints remarks. One rank of each host does.
+        scored: Tokens to evaluate a trained model on, in place of the recipe's data. Such a task cannot train.
     """
 
-    answers_only = False
+    answers_only = False  # whether the loss leaves out the prompts, as `ChatTask`'s does
     records: dialogues.Dialogues | None = None  # the training text, if it consists of conversations
     tokenizing: TokenizerSource | None = None  # None for synthetic text
     files: SplitFiles | None = None
@@ -111,51 +119,78 @@ class LanguageTask(Task):
         if scored:
             self._hold_out(scored)
             return
+
         if recipe.has_model_file:
             load_code(recipe)  # tokenizing may take hours, so report a wrong name first
         self.data_record = DataRecord.load(recipe.stored_run)
         self._read(may_fetch)
         if "unbounded_evaluations" not in recipe.legacy:
             limit = self.options.interim_samples
-            heldout = len(self.evaluated)
-            self.interim_samples = interim.size(recipe, limit, heldout, "samples", self.say)
+            self.interim_samples = interim.size(recipe, limit, len(self.evaluated), "samples", self.say)
         if self.data_record and not np.array_equal(self.data_record.heldout.digests, digests(self.heldout)):
             self.heldout_has_changed = True
             self.say("warning: the held-out text has changed since the run began, so its losses cannot be compared")
         self._choose_model(may_fetch)
 
+    # ---- loading ----
+
     def _read(self, may_fetch: bool) -> None:
-        recipe = self.recipe
+        """Read the training text and the held-out text, and cut them into samples."""
+        if self.recipe.synthetic:
+            train, heldout, title = self._synthetic_tokens()
+        else:
+            train, heldout, title = self._load_tokens(may_fetch)
         heldout_part = f"the {self.options.heldout} part"
-        train, heldout, title = self._synthetic() if recipe.synthetic else self._text(may_fetch)
         if heldout is None:
-            at = round((1 - HELD_OUT) * len(train.numbers))
-            last_block = len(train.numbers) - self.options.block_size
-            heldout_part = f"the last {HELD_OUT:.0%} of the text" if at <= last_block else "the end of the text"
-            train, heldout = train.split(last_block if 0 < last_block < at else at)
-        self.classes, self.tokens_per_sample = train.vocabulary, self.options.block_size
-        self.train, self.heldout = self._samples(train, title), self._samples(heldout, f"{title}, {heldout_part}")
-        self.entropy = unigram.entropy(train.counts)
+            train, heldout, heldout_part = self._split_off_heldout(train)
+
+        self.classes = train.vocabulary
+        self.tokens_per_sample = self.options.block_size
         self.tokens_per_word = heldout.per_word
-        self.samples = SYNTHETIC_BLOCKS if recipe.synthetic else len(self.train)
+        self.train = self._samples(train, title)
+        self.heldout = self._samples(heldout, f"{title}, {heldout_part}")
+        self.samples = SYNTHETIC_BLOCKS if self.recipe.synthetic else len(self.train)
         self._choose_evaluated()
-        used = len(self.evaluated)
-        available = len(self.heldout)
-        pieces = np.array_split(self.evaluated, 1 + used * self.options.block_size // unigram.AT_ONCE)
-        predicted = unigram.count((self.heldout[piece, 1:] for piece in pieces), self.classes)
-        self.unigram_loss = unigram.cross_entropy(predicted, train.counts)
-        blocks = f"{available:,}" if used == available else f"{used:,} of {available:,}"
+        self.entropy = unigram.entropy(train.counts)
+        self.unigram_loss = unigram.cross_entropy(self._count_predicted_tokens(), train.counts)
+
+        blocks = f"{len(self.heldout):,}"
+        if len(self.evaluated) < len(self.heldout):
+            blocks = f"{len(self.evaluated):,} of {blocks}"
         self.data = (
             f"{title}, {len(train.numbers):,} tokens of {self.classes:,} different ones, unigram entropy "
             f"{self.entropy:.4f}; held out: {blocks} blocks of {self.options.block_size} of {heldout_part}"
         )
 
+    def _split_off_heldout(self, tokens: Tokens) -> tuple[Tokens, Tokens, str]:
+        """Hold out the end of a text, at least one block. Return both parts, and what messages call the second."""
+        boundary = round((1 - HELD_OUT) * len(tokens.numbers))
+        last_block = len(tokens.numbers) - self.options.block_size
+        name = f"the last {HELD_OUT:.0%} of the text"
+        if boundary > last_block:
+            name = "the end of the text"
+            if last_block > 0:
+                boundary = last_block
+        train, heldout = tokens.split(boundary)
+        return train, heldout, name
+
+    def _count_predicted_tokens(self) -> np.ndarray:
+        """Return how often each token is a target in the evaluated blocks. They are read in pieces, to bound memory."""
+        tokens = len(self.evaluated) * self.options.block_size
+        pieces = np.array_split(self.evaluated, 1 + tokens // unigram.AT_ONCE)
+        return unigram.count((self.heldout[piece, 1:] for piece in pieces), self.classes)
+
     def _hold_out(self, tokens: Tokens) -> None:
-        size = self.options.block_size
-        size = size if self.answers_only else min(size, len(tokens.numbers))  # a short text is one block
-        self.options = self.options.model_copy(update={"block_size": size, "heldout_blocks": None})
-        self.classes, self.heldout = tokens.vocabulary, self._samples(tokens, "the data")
-        self.tokens_per_word = math.nan if self.answers_only else tokens.per_word
+        """Make all of these tokens the held-out data."""
+        block_size = self.options.block_size
+        if self.answers_only:
+            self.tokens_per_word = math.nan
+        else:
+            self.tokens_per_word = tokens.per_word
+            block_size = min(block_size, len(tokens.numbers))  # a short text is one block
+        self.options = self.options.model_copy(update={"block_size": block_size, "heldout_blocks": None})
+        self.classes = tokens.vocabulary
+        self.heldout = self._samples(tokens, "the data")
         self.unigram_loss = math.nan
         self._choose_evaluated()
 
@@ -163,44 +198,59 @@ class LanguageTask(Task):
         self.evaluated = interim.evenly_spread(self.options.heldout_blocks, len(self.heldout))
         self.heldout_samples = len(self.evaluated)
 
-    def _text(self, may_fetch: bool) -> tuple[Tokens, Tokens | None, str]:
+    def _load_tokens(self, may_fetch: bool) -> tuple[Tokens, Tokens | None, str]:
+        """Find and tokenize the texts. Return the training tokens, the held-out ones if there are any, and a title."""
         recipe = self.recipe
-        options = self.options
         existing = self._existing_tokenizer(may_fetch)
         texts = corpora.find(
-            recipe.task, recipe.data_dir, options.heldout, may_fetch, options.columns(), existing,
-            self.data_record, usual_names_only="unrecorded_splits" in recipe.legacy,
-        )  # fmt: skip
+            recipe.task,
+            recipe.data_dir,
+            self.options.heldout,
+            may_fetch,
+            columns=self.options.columns(),
+            tokenizing=existing,
+            record=self.data_record,
+            usual_names_only="unrecorded_splits" in recipe.legacy,
+        )
         self.files = texts.files
-        self.records = texts.train if isinstance(texts.train, dialogues.Dialogues) else None
-        self.tokenizing = tokenizing = existing or self._trained_tokenizer(texts.train, may_fetch)
+        if isinstance(texts.train, dialogues.Dialogues):
+            self.records = texts.train
+        self.tokenizing = existing or self._trained_tokenizer(texts.train, may_fetch)
 
-        def tokens(text: Text, part: str) -> Tokens:
-            loaded = token_files.load(self._as_tokenized(text), tokenizing, f"{recipe.task}-{part}", verify=may_fetch)
-            self.say(f"{part}: read {layouts.listed(text.paths)} ({loaded.lines:,} {text.unit})")
-            for warning in loaded.warnings:
-                self.say(f"warning: {warning}")
-            return loaded
+        train = self._tokenize(texts.train, "train", self.tokenizing, may_fetch)
+        self.tokenizer_file = train.tokenizer_file
+        self.largest_token = _largest_token(train)
+        heldout = None
+        if texts.heldout:
+            heldout = self._tokenize(texts.heldout, self.options.heldout, self.tokenizing, may_fetch)
+            self.largest_token = max(self.largest_token, _largest_token(heldout))
 
-        train = tokens(texts.train, "train")
-        heldout = tokens(texts.heldout, options.heldout) if texts.heldout else None
         if heldout and train.tokenizer != heldout.tokenizer:
             raise DataError(f"the cached tokens of {texts.title} are from two tokenizers: remove them from the cache")
-        self.tokenizer_file = train.tokenizer_file
-        self.largest_token = max(int(part.counts.nonzero()[0].max(initial=0)) for part in (train, heldout) if part)
-        least = corpora.CORPORA[recipe.task].words
-        if train.words + train.lines < least:
+        if train.words + train.lines < corpora.CORPORA[recipe.task].words:
             raise DataError(f"{texts.train.paths[0]} is not {texts.title}: {train.words:,} words; use task text")
         if may_fetch and not self.answers_only:
             say(f"the {texts.train.unit} are joined and cut into blocks; the loss covers all tokens, prompts included")
-        return train, heldout, f"{texts.title} ({tokenizing.description})"
+        return train, heldout, f"{texts.title} ({self.tokenizing.description})"
+
+    def _tokenize(self, text: Text, part: str, tokenizer: TokenizerSource, may_fetch: bool) -> Tokens:
+        """Return the tokens of one part, from the cache if it has them, and tell the user what was read."""
+        tokens = token_files.load(self._as_tokenized(text), tokenizer, f"{self.recipe.task}-{part}", verify=may_fetch)
+        self.say(f"{part}: read {layouts.listed(text.paths)} ({tokens.lines:,} {text.unit})")
+        for warning in tokens.warnings:
+            self.say(f"warning: {warning}")
+        return tokens
 
     def _as_tokenized(self, text: Text) -> Text:
-        return text if self.by_lines or self.records else WholeText(text.paths, text.reader, columns=text.columns)
+        """Return the text in the units that the tokenizer gets: lines, conversations, or whole files."""
+        if self.by_lines or self.records:
+            return text
+        return WholeText(text.paths, text.reader, columns=text.columns)
 
     def _trained_tokenizer(self, text: Text, may_fetch: bool) -> TrainedTokenizer:
-        place = self.recipe.model.removeprefix(hugging_face.PREFIX)
-        model_type = hugging_face.model_type(place, may_fetch) if place != self.recipe.model else None
+        model_type = None
+        if self.recipe.model.startswith(hugging_face.PREFIX):
+            model_type = hugging_face.model_type(self.recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
         return TrainedTokenizer(self._as_tokenized(text), self.options.vocabulary or 0, model_type, self.by_lines)
 
     def _existing_tokenizer(self, may_fetch: bool) -> ExistingTokenizer | None:
@@ -220,12 +270,11 @@ class LanguageTask(Task):
             return ExistingTokenizer(place, may_fetch, self.answers_only, adds_line_ends, self.by_lines)
         raise RecipeError("data_options: set either vocabulary (trains a tokenizer) or tokenizer (an existing one)")
 
-    def _synthetic(self) -> tuple[Tokens, Tokens, str]:
+    def _synthetic_tokens(self) -> tuple[Tokens, Tokens | None, str]:
+        """Like `_load_tokens`, for random text."""
         vocabulary = self.options.vocabulary or SYNTHETIC_VOCABULARY
-        train, heldout = (
-            _random_tokens(blocks * self.options.block_size, vocabulary, seed)
-            for seed, blocks in enumerate((DISTINCT, SYNTHETIC_HELDOUT))
-        )
+        train = _random_tokens(DISTINCT * self.options.block_size, vocabulary, seed=0)
+        heldout = _random_tokens(SYNTHETIC_HELDOUT * self.options.block_size, vocabulary, seed=1)
         return train, heldout, "synthetic text"
 
     def _samples(self, tokens: Tokens, part: str) -> np.ndarray:
@@ -239,11 +288,15 @@ class LanguageTask(Task):
 
     def save_data_record(self, folder: Path) -> None:
         if self.files and not self.data_record:
-            train, heldout = (self.files.part(name, digests(getattr(self, name))) for name in ("train", "heldout"))
+            train = self.files.part("train", digests(self.train))
+            heldout = self.files.part("heldout", digests(self.heldout))
             DataRecord((), train, heldout).save(folder)
 
     def known_by(self) -> dict[str, float]:
-        return super().known_by() | ({"format": dialogues.FORMAT} if self.records else {})
+        fingerprint = super().known_by()
+        if self.records:
+            fingerprint["format"] = dialogues.FORMAT
+        return fingerprint
 
     def continues(self, data: dict[str, float]) -> bool:
         if data in (self.known_by(), super().known_by()):  # checkpoints of the first format do not name it
@@ -265,17 +318,22 @@ class LanguageTask(Task):
             self.own_network = OwnLanguageModel(recipe, self.classes, positions)
             self.maker = self.own_network.make
             return
-        # Some tokenizers have a few more tokens than their pretrained models, for images or padding
-        needed = self.largest_token + 1 if self.pretrained and self.largest_token else self.classes
-        self.maker = models.find(recipe.model, needed, positions, recipe.model_options, may_fetch)
+        vocabulary = self.classes
+        if self.pretrained and self.largest_token:
+            # Some tokenizers have a few more tokens than their pretrained models, for images or padding.
+            vocabulary = self.largest_token + 1
+        self.maker = models.find(recipe.model, vocabulary, positions, recipe.model_options, may_fetch)
 
     def make_model(self) -> nn.Module:
         return self.maker()
 
     def load_config(self, folder: Path) -> None:
-        is_from_scratch = self.recipe.model.startswith(hugging_face.PREFIX) and not self.pretrained
+        """Keep the configuration that an earlier version gave to a model hf:NAME which is trained from scratch."""
+        if self.pretrained or not self.recipe.model.startswith(hugging_face.PREFIX):
+            return
         name = self.recipe.model.removeprefix(hugging_face.PREFIX)
-        if is_from_scratch and (config := hugging_face.legacy_config(name, folder, self.classes)):
+        config = hugging_face.legacy_config(name, folder, self.classes)
+        if config:
             self.maker = models.from_legacy_config(config, self.recipe.model_options)
 
     def check_init_from(self, folder: Path) -> None:
@@ -306,24 +364,33 @@ class LanguageTask(Task):
 
     @cached_property
     def _tokenizer(self) -> Any:
-        return self.tokenizing and for_transformers(self.tokenizing)
+        """The tokenizer as an object of transformers, or None for synthetic text."""
+        if self.tokenizing is None:
+            return None
+        return for_transformers(self.tokenizing)
 
     # ---- data ----
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         for chosen in indices:
-            yield self._batch(self.train[chosen.numpy() % len(self.train)])
+            rows = chosen.numpy() % len(self.train)  # synthetic text repeats its blocks
+            yield self._batch(self.train[rows])
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        blocks, numbers = (self.train, np.arange(self.samples)) if part == "train" else (self.heldout, self.evaluated)
-        batch = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.block_size * self.classes))
-        if part == "train":  # these batches are for gradients, which need more memory
-            batch = min(batch, self.recipe.samples_at_once(shards))
-        elif part == "interim":
-            numbers = numbers[interim.evenly_spread(self.interim_samples, len(numbers))]
-        local = numbers[shard::shards] % len(blocks)
-        for at in range(0, len(local), batch):
-            yield self._batch(blocks[local[at : at + batch]])
+        batch_size = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.block_size * self.classes))
+        if part == "train":
+            blocks = self.train
+            samples = np.arange(self.samples)
+            batch_size = min(batch_size, self.recipe.samples_at_once(shards))  # gradients need more memory
+        else:
+            blocks = self.heldout
+            samples = self.evaluated
+        if part == "interim":
+            samples = samples[interim.evenly_spread(self.interim_samples, len(samples))]
+
+        rows = samples[shard::shards] % len(blocks)
+        for start in range(0, len(rows), batch_size):
+            yield self._batch(blocks[rows[start : start + batch_size]])
 
     def _batch(self, samples: np.ndarray) -> Batch:
         return (torch.from_numpy(samples.astype(np.int64)),)
@@ -333,13 +400,17 @@ class LanguageTask(Task):
     def _predictions(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
         """Return the logits [N, vocabulary] and the target tokens [N]."""
         (tokens,) = batch
-        return models.logits(model, tokens[:, :-1]).flatten(0, 1).float(), tokens[:, 1:].flatten()
+        logits = models.logits(model, tokens[:, :-1])
+        targets = tokens[:, 1:]
+        return logits.flatten(0, 1).float(), targets.flatten()
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        return F.cross_entropy(*self._predictions(model, batch))
+        logits, targets = self._predictions(model, batch)
+        return F.cross_entropy(logits, targets)
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
-        return Score.of(*self._predictions(model, batch))
+        logits, targets = self._predictions(model, batch)
+        return Score.of(logits, targets)
 
     @property
     def chance_loss(self) -> float:
@@ -361,18 +432,25 @@ class LanguageTask(Task):
 
 
 def digests(samples: np.ndarray) -> np.ndarray:
+    """Return a digest of each of the first `RECORDED` samples."""
     return np.fromiter((digest(sample.tobytes()) for sample in np.asarray(samples[:RECORDED])), np.uint64)
 
 
+def _largest_token(tokens: Tokens) -> int:
+    return int(np.flatnonzero(tokens.counts).max(initial=0))
+
+
 def _exp(number: float) -> float:
-    return math.inf if number > 700 else math.exp(number)
+    return math.inf if number > 700 else math.exp(number)  # which raises OverflowError above 709
 
 
 def _random_tokens(length: int, vocabulary: int, seed: int) -> Tokens:
-    """Return random tokens with the frequencies of words (Zipf's law). Every second token is a function of the one
-    before it, so that there is something to learn."""
+    """Return random tokens with the frequencies of words (Zipf's law).
+
+    Every second token is a function of the one before it, so that there is something to learn.
+    """
     rng = np.random.default_rng(seed)
-    p = 1 / np.arange(1, vocabulary + 1)
-    drawn = rng.choice(vocabulary, size=length, p=p / p.sum())
-    drawn[1::2] = (drawn[0::2][: len(drawn[1::2])] * 7 + 1) % vocabulary
+    frequencies = 1 / np.arange(1, vocabulary + 1)
+    drawn = rng.choice(vocabulary, size=length, p=frequencies / frequencies.sum())
+    drawn[1::2] = (drawn[:-1:2] * 7 + 1) % vocabulary
     return Tokens(drawn, np.bincount(drawn, minlength=vocabulary), words=length, lines=0, tokenizer="synthetic")

@@ -1,4 +1,4 @@
-"""Classification by a pretrained encoder: from which of several texts is a passage?
+"""Cut several texts into passages, so that a pretrained encoder learns from which text a passage is.
 
 --data-dir DIR holds train/CLASS.txt and valid/CLASS.txt for each class, directly or in a folder passages.
 """
@@ -22,26 +22,28 @@ from horovod_dpsgd.training import Batch
 
 
 class PassageTask(EncoderTask):
-    """Samples are passages of `block_size` tokens.
+    """Classify passages of `block_size` tokens.
 
     Each class has as many passages as the shortest text, evenly spread over its own. So guessing has the loss ln K.
     """
 
     def read(self, data_dir: Path, may_fetch: bool) -> None:
-        folder, train, valid = class_files(data_dir)
-        names = [", ".join(file.name for file in files) or "none" for files in (train, valid)]
-        if len(train) < 2 or names[0] != names[1]:
+        folder, train_files, heldout_files = class_files(data_dir)
+        train_names = _file_names(train_files)
+        heldout_names = _file_names(heldout_files)
+        if len(train_files) < 2 or train_names != heldout_names:
             raise DataError(
                 f"{folder} must hold train/CLASS.txt and valid/CLASS.txt for the same two or more classes: "
-                f"train has {names[0]}; valid has {names[1]}"
+                f"train has {train_names}; valid has {heldout_names}"
             )
-        self.class_names = tuple(file.stem for file in train)
+        self.class_names = tuple(file.stem for file in train_files)
         self.tokenizer = hugging_face.encoder_tokenizer(self.encoder, "block_size", self.options.block_size, may_fetch)
-        self.parts = {
-            "train": self._passages(train, None, may_fetch),
-            "heldout": self._passages(valid, self.options.heldout_blocks, may_fetch),
-        }
-        self.samples, self.heldout_samples = (len(labels) for _, labels in self.parts.values())
+
+        train = self._passages(train_files, None, may_fetch)
+        heldout = self._passages(heldout_files, self.options.heldout_blocks, may_fetch)
+        self.parts = {"train": train, "heldout": heldout}
+        self.samples = len(train[0])
+        self.heldout_samples = len(heldout[0])
         self.tokens_per_sample = self.options.block_size
         if "unbounded_evaluations" not in self.recipe.legacy:
             limit = self.options.interim_samples
@@ -49,21 +51,28 @@ class PassageTask(EncoderTask):
             chosen = interim.evenly_spread(limit, self.heldout_samples)
             self.parts["interim"] = self.batch("heldout", torch.from_numpy(chosen))
         self.data = (
-            f"{self.samples:,} passages of {self.options.block_size} tokens in {len(train)} classes; "
+            f"{self.samples:,} passages of {self.options.block_size} tokens in {len(train_files)} classes; "
             f"held out: {self.heldout_samples:,}"
         )
 
-    def _passages(self, files: list[Path], most: int | None, may_fetch: bool) -> Batch:
-        ends = self.tokenizer.cls_token_id, self.tokenizer.sep_token_id
+    def _passages(self, files: list[Path], limit: int | None, may_fetch: bool) -> Batch:
+        """Return equally many passages of each file, at most `limit`: their tokens [N, block_size] and labels [N]."""
+        special_tokens = (self.tokenizer.cls_token_id, self.tokenizer.sep_token_id)
+        size = self.options.block_size - len(special_tokens)
         source = ExistingTokenizer(self.encoder, may_fetch, by_lines=self.by_lines)
-        texts = [cut(file, source, self.options.block_size - len(ends), self.by_lines, may_fetch) for file in files]
-        each = min(min(len(text), most or len(text)) for text in texts)
-        chosen = np.concatenate([text[np.arange(each) * len(text) // each] for text in texts], dtype=np.int64)
+        texts = [cut(file, source, size, self.by_lines, may_fetch) for file in files]
+
+        per_class = min(len(text) for text in texts)
+        if limit:
+            per_class = min(per_class, limit)
+        chosen = np.concatenate([text[interim.evenly_spread(per_class, len(text))] for text in texts], dtype=np.int64)
         if may_fetch:
             used = f"{len(chosen):,} of {sum(map(len, texts)):,}"
             say(f"read {layouts.listed(files)} as running text: {used} passages are used, equally many of each class")
-        passages = np.pad(chosen, ((0, 0), (1, 1)), constant_values=ends)
-        return torch.from_numpy(passages), torch.arange(len(texts)).repeat_interleave(each)
+
+        passages = np.pad(chosen, ((0, 0), (1, 1)), constant_values=special_tokens)  # [CLS] before, [SEP] after
+        labels = torch.arange(len(texts)).repeat_interleave(per_class)
+        return torch.from_numpy(passages), labels
 
     def batch(self, part: str, indices: Tensor) -> Batch:
         return tuple(tensor[indices] for tensor in self.parts[part])
@@ -77,12 +86,26 @@ def cut(file: Path, source: TokenizerSource, size: int, by_lines: bool, verify: 
         tokens = tokens[1:-1]  # each passage gets its own [CLS] and [SEP]
     if len(tokens) < size:
         raise DataError(f"{file}: {len(tokens)} tokens are not enough for a passage of {size}")
-    return tokens[: len(tokens) // size * size].reshape(-1, size)
+    passages = len(tokens) // size
+    return tokens[: passages * size].reshape(passages, size)
 
 
 def class_files(data_dir: Path) -> tuple[Path, list[Path], list[Path]]:
     """Return the folder of the passages, its training texts and its held-out texts."""
-    folder = data_dir / "passages" if (data_dir / "passages").is_dir() else data_dir
-    names = "train", *layouts.NAMES["valid"], *splits.SPELLINGS["valid"]
-    train, *valid = (sorted(folder.glob(f"{name}/[!.]*.txt")) for name in names)
-    return folder, train, next(filter(None, valid), [])
+    folder = data_dir
+    if (data_dir / "passages").is_dir():
+        folder = data_dir / "passages"
+    train = _text_files(folder, "train")
+    for name in (*layouts.NAMES["valid"], *splits.SPELLINGS["valid"]):
+        heldout = _text_files(folder, name)
+        if heldout:
+            return folder, train, heldout
+    return folder, train, []
+
+
+def _text_files(folder: Path, split: str) -> list[Path]:
+    return sorted(folder.glob(f"{split}/[!.]*.txt"))
+
+
+def _file_names(files: list[Path]) -> str:
+    return ", ".join(file.name for file in files) or "none"

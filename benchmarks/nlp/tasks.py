@@ -1,4 +1,4 @@
-"""The language tasks, by their names in recipes."""
+"""Map the `task` of a recipe to the class that supplies its text, model and loss."""
 
 from benchmarks.common.options import parse
 from benchmarks.nlp.chat_task import ChatTask
@@ -15,9 +15,10 @@ def classification(recipe: Recipe, may_fetch: bool = True) -> Task:
     """Return the task that classifies passages of running text or labelled texts, by `DataOptions.class_files`."""
     kind = parse(DataOptions, "data_options", recipe.data_options).class_files
     if recipe.data_dir:
-        folder, train, _ = class_files(recipe.data_dir)
-        by_name = kind == "auto" and "passages" in (folder.name, folder.resolve().name)
-        if train and (by_name or kind == "passages"):
+        folder, train_files, _ = class_files(recipe.data_dir)
+        if kind == "auto" and "passages" in (folder.name, folder.resolve().name):
+            kind = "passages"
+        if train_files and kind == "passages":
             return PassageTask(recipe, may_fetch)
     return LabelledTask(recipe, may_fetch)
 

@@ -1,4 +1,4 @@
-"""Language: train one model with one algorithm.
+"""Train a language model or a text classifier with one of the distributed algorithms.
 
     mpirun -np 16 --oversubscribe python benchmarks/nlp/train.py --recipe novels-cpu --algo dpsgd --data-dir DIR
     horovodrun -np 16 -H host1:8,host2:8 python benchmarks/nlp/train.py --algo dpsgd --data-dir DIR
@@ -18,11 +18,12 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parents[1]))
+sys.path.insert(0, str(HERE.parents[1]))  # so that the script runs from a clone, without an installation
 
 from benchmarks.common import early  # noqa: E402
 
 if __name__ == "__main__":
+    # PyTorch takes seconds to import, so --help and mistyped options are answered before the imports below.
     early.check_arguments(__doc__, "wikitext103", "text", recipes=HERE / "recipes")
 
     from benchmarks.nlp.tasks import TASKS
