@@ -58,7 +58,7 @@ def _evaluate(args: argparse.Namespace) -> None:
     from horovod_dpsgd.job import connecting, hardware
     from horovod_dpsgd.job.shutdown import refuse
 
-    learners = connecting.connect().patient()
+    learners = connecting.connect().without_timeout()
     hardware.use_threads(learners)
     try:
         with learners.whereabouts.starting():

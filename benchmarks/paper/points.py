@@ -78,7 +78,7 @@ def measure_all(
                 file.flush()
                 if learners.rank == 0:
                     say(f"{number} of {len(share)} points of learner 0's share")
-    learners.patient().barrier("the last of the points")  # learners may finish at very different times
+    learners.without_timeout().barrier("the last of the points")  # learners may finish at very different times
     done = learners.by_first(lambda: _merge(path, setup, points))
     return [point | _numbers(done[_key(point)]) for point in points]
 

@@ -152,7 +152,9 @@ class Trial:
             call.arguments["rescale_updates"] = rescales = self._gains_by_rescaling(call.arguments["optimizer"])
             self.record.facts["rescaled"] |= rescales
         wrap(*call.args, **call.kwargs)
-        self.record.learners = replace(connect().patient(), while_waiting=optimizer.algorithm.learners.while_waiting)
+        self.record.learners = replace(
+            connect().without_timeout(), while_waiting=optimizer.algorithm.learners.while_waiting
+        )
         if self.record.learners.size == 1:
             self._refuse("the launcher starts a single learner, but averaging needs at least two")
         if self._spec.seed and not self._optimizers:

@@ -56,7 +56,7 @@ def _connect() -> Learners:
         processes.end_with_parent()  # or a learner that computes, or is stopped, would outlive its launcher
     learners = describe(find())
     shutdown.install_handlers(learners.group)
-    processes.at_orderly_exit(functools.partial(_end, learners.patient()))
+    processes.at_orderly_exit(functools.partial(_end, learners.without_timeout()))
     hardware.limit_threads(learners)
     if is_launched or learners.size > 1:
         place = processes.RankInfo(learners.rank, learners.size, learners.local_rank, learners.local_size)

@@ -105,7 +105,7 @@ class Learners(Placement):
         """
         return self.group.mailbox()
 
-    def patient(self) -> Learners:
+    def without_timeout(self) -> Learners:
         """Return the same learners without a stall timeout, for work of any duration, such as reading files.
 
         A learner that fails still ends the job.

@@ -58,7 +58,7 @@ def connect_gpus(learners: Learners, device: torch.device) -> Group:
 
 def _new_store(learners: Learners) -> distributed.TCPStore:
     """Return a store that rank 0 keeps, at a free port. Collective."""
-    host = _reach_first_host(learners.patient()) if learners.nodes > 1 else LOOPBACK
+    host = _reach_first_host(learners.without_timeout()) if learners.nodes > 1 else LOOPBACK
     own = None
     if learners.rank == 0:
         if learners.nodes == 1:

@@ -193,7 +193,7 @@ class Whereabouts:
                 calls = in_calls({self.rank: own.call, rank: "a collective call of torch.distributed"})
                 raise CallError(f"{calls}, and each waits for the other")
 
-    def attend(self) -> None:
+    def answer_peers(self) -> None:
         """Answer the learners that wait. A thread calls it, because the script may be blocked outside this library."""
         if time.perf_counter() >= self._next_listening:
             self._listen()

@@ -40,7 +40,7 @@ def close_at_exit(job: Group) -> None:
         participant.usage.warn_at_exit()
         if job.uses_mpi and isinstance(participant.algorithm, Decentralized):
             exchange = participant.algorithm.exchange
-            exchange.learners = exchange.learners.patient()  # another learner may still evaluate or save
+            exchange.learners = exchange.learners.without_timeout()  # another learner may still evaluate or save
         try:
             if job.uses_mpi and not job.has_ended:  # leaving needs equal steps, and the last may have been skipped
                 participant.discard_gradients(is_last=True)

@@ -33,7 +33,7 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
         until_done.callback(participant.replica.refresh)
         with learners.inside("averaged()"):
             if not participant.is_closed:
-                participant.agree()
+                participant.sync_initial_state()
                 algorithm.settle()
             for other in together:
                 until_done.enter_context(schedule_free.evaluating(other.algorithm.optimizer))

@@ -1,4 +1,4 @@
-"""`DecentralizedOptimizer`: wrap an optimizer to train by DPSGD, as `hvd.DistributedOptimizer` does for SSGD."""
+"""Wrap an optimizer so that a script trains by DPSGD, as `hvd.DistributedOptimizer` does for SSGD."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ from horovod_dpsgd.script.elastic import run as elastic_run
 from horovod_dpsgd.script.elastic.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.script.elastic.script_check import ElasticScriptCheck
 from horovod_dpsgd.script.epochs import Epochs, Intervals
-from horovod_dpsgd.script.run import Run
+from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state import state_sync
-from horovod_dpsgd.script.step.participant import Participant, attend
+from horovod_dpsgd.script.step.participant import Participant, answer_peers
 from horovod_dpsgd.script.wrapper import Wrapper
 from horovod_dpsgd.system import processes
 
@@ -119,65 +119,55 @@ class DecentralizedOptimizer(Wrapper):
         local_checkpoints: bool = False,
         slow_momentum: bool = False,
     ) -> None:
+        # Check the options before connecting, which waits for all other ranks.
         mixing = Mixing(
             compression, local_steps, mixing_strength, mixing_delay, mix_after_update, outer_lr, outer_momentum
         )
-        if is_elastic := processes.is_elastic():
+        is_elastic = processes.is_elastic()
+        if is_elastic:  # its launcher decides which ranks form a learner
             elastic_run.check_ranks(ranks_per_learner)
-            ranks_per_learner = mesh = None
-        name = str(getattr(topology, "name", topology))
+            ranks_per_learner = None
+            mesh = None
+        topology_name = str(getattr(topology, "name", topology))
         has_mesh = mesh is not None
-        refused = partial(refusal, mixing, name, asynchronous, mesh=has_mesh, ranks_per_learner=ranks_per_learner)
-        if reason := refused(rescale_updates=rescale_updates, slow_momentum=slow_momentum):
-            raise ValueError(reason)
-        rescaling = {"rescale_updates": rescale_updates, "slow_momentum": slow_momentum}
-        for key, value in rescaling.items():
-            if value not in (None, True, False):
-                raise ValueError(f"{key} must be True or False, not {value!r}")
+        why_refused = partial(
+            refusal, mixing, topology_name, asynchronous, mesh=has_mesh, ranks_per_learner=ranks_per_learner
+        )
+        _check_options(why_refused, rescale_updates, slow_momentum)
+
         job = replace(connecting.connect_any(), stall_timeout=stall_timeout)
         if is_elastic:
-            if reason := refused(elastic=True):
-                raise MachineError(reason)
-            elastic_run.check_options(os.environ.get(choice.ALGO))
-        optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
-        if not optimizers:
-            raise ValueError("DecentralizedOptimizer got an empty list of optimizers")
-        for each in optimizers:
-            is_sharded = check_arguments(each, model, may_be_sharded=has_mesh or is_elastic)
-        optimizer = CombinedOptimizer(optimizers) if len(optimizers) > 1 else optimizers[0]
+            _check_elastic_options(why_refused)
+        optimizer, is_sharded = _combine(optimizer, model, may_be_sharded=has_mesh or is_elastic)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
-        module = model.module if isinstance(model, DistributedDataParallel) else model
-        with job.inside("DecentralizedOptimizer()"):
-            kind = "ssgd" if choice.wants_ssgd(job) else "adpsgd" if asynchronous else "dpsgd"
-            members = choice.choose_members(job, job.fixed_group.size if is_elastic else ranks_per_learner)
-            if is_sharded or has_mesh:
-                from horovod_dpsgd.script.state.sharded import Sharded  # loads much of PyTorch
 
-                replica: Replica = Sharded(optimizer, module, job, mesh)
-            elif kind == "ssgd" or len(members) == job.size:
-                replica = Replica(optimizer, module, job)
-            else:
-                replica = Replicated(optimizer, module, job, members)
-                warn_if_merged(replica, model)
+        # Agree with the other ranks on the algorithm, on who forms a learner, and on the weights to start from.
+        with job.inside("DecentralizedOptimizer()"):
+            kind = _choose_algorithm(job, asynchronous)
+            members = choice.choose_members(job, job.fixed_group.size if is_elastic else ranks_per_learner)
+            replica = _make_replica(optimizer, model, job, kind, members, is_sharded, mesh)
             lifetime.before_new_optimizer(job, replica.model)
             graph = choice.choose_topology(topology, replica, seed)
-            settings = Settings.of(graph, mixing, ahead=False, **rescaling)
+            settings = Settings.of(
+                graph, mixing, ahead=False, rescale_updates=rescale_updates, slow_momentum=slow_momentum
+            )
             self.participant = _join_exchange(replica, job, settings, kind, model)
         self.algorithm = self.participant.algorithm
         sends_whole_model = self.algorithm.topology and not self.algorithm.averages_on_node
-        if ranks_per_learner is None and sends_whole_model and not refused(ranks_per_learner="host"):
+        if ranks_per_learner is None and sends_whole_model and not why_refused(ranks_per_learner="host"):
             subgroups.suggest(job.fixed_group)
-        make_run = (AsynchronousRun if asynchronous else elastic_run.ElasticRun) if is_elastic else Run
-        self._run: Run = make_run(self.participant, job)
+
+        self._run = _make_run(self.participant, job, asynchronous)
         self._run.local_checkpoints = local_checkpoints and kind != "ssgd"
-        has_places = is_elastic and replica.counterparts.size > 1
-        self._script_check = ElasticScriptCheck(self.participant, self._run.registered) if has_places else None
+        self._script_check: ElasticScriptCheck | None = None
+        if is_elastic and replica.counterparts.size > 1:
+            self._script_check = ElasticScriptCheck(self.participant, self._run.registered)
         processes.at_orderly_exit(partial(lifetime.close_at_exit, job.group))
         process_groups.forget_addresses()  # of groups that the script has made since the learners were connected
-        # In an elastic job the process group is the learner, and each of its ranks keeps its own optimizer state
-        may_send = is_elastic or replica.is_sharded or job.size == 1 or kind == "ssgd"
-        self._updates = LocalUpdates(optimizer, is_trusted=may_send or is_of_pytorch(optimizer))
+        # In an elastic job the process group is the learner, and each of its ranks keeps its own optimizer state.
+        may_communicate = is_elastic or replica.is_sharded or job.size == 1 or kind == "ssgd"
+        self._updates = LocalUpdates(optimizer, is_trusted=may_communicate or is_of_pytorch(optimizer))
         self.has_overflowed = False  # in the last step, under GradScaler
 
     @never_compiled
@@ -190,7 +180,8 @@ class DecentralizedOptimizer(Wrapper):
             return self._step_with_closure(closure, *args, **kwargs)
         if closure is not None or args:  # the wrapped optimizer's first argument may be something else
             args = (closure, *args)
-        if not getattr(self, "state", None) and is_called_by_dcp():  # which only lets the optimizer make its state
+        if not getattr(self, "state", None) and is_called_by_dcp():
+            # torch.distributed.checkpoint steps a new optimizer only to make it create its state.
             return self.optimizer.step()
         with self._inside("step()"):
             if devices.is_capturing():
@@ -199,64 +190,80 @@ class DecentralizedOptimizer(Wrapper):
         return None
 
     def _step(self, update: Callable[[], object]) -> None:
-        """w_j(t+1) = sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t))        (eq. 2)"""
+        """Take one step of eq. 2: w_j(t+1) = sum_k T_t[j,k] w_k(t) - alpha grad L_j(w_j(t)).
+
+        Args:
+            update: Steps the wrapped optimizer.
+        """
         participant = self.participant
         participant.make_up_for_skips(is_in_step=True)
         scaler.check_not_unscaled(self, [self.optimizer, *members_of(self.optimizer)])
         scaler.prefetch(self)
-        if participant.skips.begin_step():
-            has_gradients = participant.follow() & self._unscale()  # grad L_j(w_j(t)), unless w_j was just replaced
+        needs_average = participant.skips.begin_step()
+        if needs_average:
+            keeps_weights = participant.sync_with_script()
+            is_finite = self._unscale()
+            has_gradients = keeps_weights and is_finite  # whether p.grad holds grad L_j(w_j(t))
             participant.begin_step()  # send w_j(t), unless the forward pass has done it
             with self._updates.checked():
                 is_updated = participant.average_and_update(update, has_gradients)
-            self.has_overflowed |= has_gradients and not is_updated  # on another rank of this learner
+            if has_gradients and not is_updated:
+                self.has_overflowed = True  # on another rank of this learner
             participant.end_step(is_updated)
-        elif self._unscale():  # this step has averaged already, because it was wrongly presumed to be skipped
-            with self.algorithm.rescaled():
-                update()
+        else:  # this step was wrongly presumed to be skipped, so it has averaged already
+            is_finite = self._unscale()
+            if is_finite:
+                with self.algorithm.rescaled():
+                    update()
         participant.note_gradients_used()
 
     def _step_with_closure(self, closure: Callable[[], Any], *args: Any, **kwargs: Any) -> Any:
-        """Take a step whose gradients a closure computes.
-
-        LBFGS, and optimizers that are not PyTorch's own, may call it several times, at different weights. Their change
-        to the weights is then added to the average.
-        """
-        if is_of_pytorch(self.optimizer) and type(self.optimizer) is not torch.optim.LBFGS:
+        """Take a step whose gradients a closure computes, and return its loss."""
+        participant = self.participant
+        calls_closure_once = is_of_pytorch(self.optimizer) and type(self.optimizer) is not torch.optim.LBFGS
+        if calls_closure_once:  # so it can be called here, before an ordinary step
             with self._inside("step()"):
-                self.participant.replica.refresh()
-                self.participant.follow_parameters()
+                participant.replica.refresh()
+                participant.sync_parameters()
             with torch.enable_grad():
                 loss = closure()
             DecentralizedOptimizer.step(self, None, *args, **kwargs)  # a scheduler or subclass has seen this step
             return loss
+
+        # The optimizer may call the closure several times, at different weights. So it updates first, and its change
+        # to the weights is then added to the average.
         with self._inside("step()"):
-            self.participant.skips.begin_step(has_closure=True)
-            self.participant.follow()
-            self.participant.begin_step()
+            participant.skips.begin_step(has_closure=True)
+            participant.sync_with_script()
+            participant.begin_step()
         closure = self.algorithm.closure(partial(self._updates.unchecked, closure))
         with (
             self._updates.checked(),
-            self.participant.updating(average_follows=True),
+            participant.updating(average_follows=True),
             self.algorithm.rescaled(closure) as closure,
         ):
             loss = self.optimizer.step(closure, *args, **kwargs)
         with self._inside("step()"):
             self.algorithm.end_step(update=False)
-            self.participant.end_step(is_updated=False)
-        self.participant.note_gradients_used()
+            participant.end_step(is_updated=False)
+        participant.note_gradients_used()
         return loss
 
     @never_compiled
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients, with `set_to_none` as in PyTorch."""
         self.participant.discard_gradients()
-        for reset in (member.zero_grad for member in members_of(self.optimizer)):
-            is_pytorchs = getattr(reset, "__func__", None) is torch.optim.Optimizer.zero_grad  # `signature` is slow
-            reset(set_to_none) if is_pytorchs or inspect.signature(reset).parameters else reset()  # Apex's has none
+        for member in members_of(self.optimizer):
+            if _takes_set_to_none(member.zero_grad):
+                member.zero_grad(set_to_none)
+            else:
+                member.zero_grad()
 
     def _unscale(self) -> bool:
-        """Under GradScaler a learner whose gradients have overflowed still averages, but leaves its update out."""
+        """Unscale GradScaler's gradients, and return whether they are finite.
+
+        A learner whose gradients have overflowed still averages, but leaves its update out.
+        """
         self.has_overflowed = not scaler.unscale(self, self.algorithm.held_parameters())
         return not self.has_overflowed
 
@@ -363,7 +370,8 @@ class DecentralizedOptimizer(Wrapper):
             value: A number, or a tensor with one element.
         """
         with self._inside("latest_mean()"):
-            return self._run.latest_means.mean(name, value.item() if isinstance(value, torch.Tensor) else float(value))
+            number = value.item() if isinstance(value, torch.Tensor) else float(value)
+            return self._run.latest_means.mean(name, number)
 
     def register_state(self, *things: Any) -> None:
         """Add objects to what `checkpointing` saves, and to what a new learner of an elastic job takes over.
@@ -424,13 +432,15 @@ class DecentralizedOptimizer(Wrapper):
 
     def close(self) -> None:
         """Stop averaging and free the buffers. The model keeps this learner's weights. Collective; runs at exit."""
-        if not self.participant.is_closed:
-            if not self.participant.job.has_ended:
-                self.participant.discard_gradients(is_last=True)
-            self.participant.leave()
-            state_sync.note_closed(self.algorithm.model)
-            if not self.participant.of_model():
-                ddp.synchronize(self.participant.usage.outermost)
+        participant = self.participant
+        if participant.is_closed:
+            return
+        if not participant.job.has_ended:
+            participant.discard_gradients(is_last=True)
+        participant.leave()
+        state_sync.note_closed(self.algorithm.model)
+        if not participant.of_model():  # this was the model's last optimizer, so DDP averages gradients again
+            ddp.synchronize(participant.usage.outermost)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the wrapped optimizer's state, plus this learner's weights and step under the key `"decentralized"`.
@@ -442,15 +452,18 @@ class DecentralizedOptimizer(Wrapper):
         """
         participant = self.participant
         participant.replica.refresh()
-        if is_called_by_dcp():
-            with self.algorithm.learners.inside("get_state_dict()"):
-                if not participant.callers.are_all(self.algorithm.step):
-                    return copy_state(self.optimizer.state_dict())
-                state = state_sync.state_of(0, self.algorithm)
-            participant.job.make_default()  # or each rank would write the same files
-            participant.usage.warn("saved")
-            return getattr(self.algorithm.optimizer, "as_sharded", dict)(state)
-        return self._run.state_for_script()
+        if not is_called_by_dcp():
+            return self._run.state_for_script()
+
+        with self.algorithm.learners.inside("get_state_dict()"):
+            if not participant.callers.are_all(self.algorithm.step):
+                return copy_state(self.optimizer.state_dict())
+            state = state_sync.state_of(0, self.algorithm)
+        participant.job.make_default()  # or each rank would write the same files
+        participant.usage.warn("saved")
+        if hasattr(self.algorithm.optimizer, "as_sharded"):
+            return self.algorithm.optimizer.as_sharded(state)
+        return dict(state)
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load a `state_dict` from this class, with its weights, or from a plain optimizer.
@@ -460,7 +473,9 @@ class DecentralizedOptimizer(Wrapper):
         The state of an earlier version is upgraded, and one of a newer format raises `DataError`.
         """
         with self._inside("load_state_dict()"):
-            self._run.load_from_script(state_dict and upgrade.optimizer_state(state_dict))
+            if state_dict:
+                state_dict = upgrade.optimizer_state(state_dict)
+            self._run.load_from_script(state_dict)
 
     def _inside(self, call: str) -> AbstractContextManager[None]:
         """Name a call for stall messages. Raises RuntimeError after `close`."""
@@ -469,9 +484,84 @@ class DecentralizedOptimizer(Wrapper):
         return self.algorithm.learners.inside(call)
 
 
+def _check_options(why_refused: Callable[..., str | None], rescale_updates: bool | None, slow_momentum: bool) -> None:
+    """Raise ValueError unless the options work together."""
+    reason = why_refused(rescale_updates=rescale_updates, slow_momentum=slow_momentum)
+    if reason:
+        raise ValueError(reason)
+    for name, value in {"rescale_updates": rescale_updates, "slow_momentum": slow_momentum}.items():
+        if value not in (None, True, False):
+            raise ValueError(f"{name} must be True or False, not {value!r}")
+
+
+def _check_elastic_options(why_refused: Callable[..., str | None]) -> None:
+    """Raise MachineError unless an elastic job supports the options."""
+    reason = why_refused(elastic=True)
+    if reason:
+        raise MachineError(reason)
+    elastic_run.check_options(os.environ.get(choice.ALGO))
+
+
+def _combine(
+    optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer], model: nn.Module, may_be_sharded: bool
+) -> tuple[torch.optim.Optimizer, bool]:
+    """Check the script's optimizers. Return one that steps them all, and whether the model is sharded."""
+    optimizers = optimizer if isinstance(optimizer, Sequence) else [optimizer]
+    if not optimizers:
+        raise ValueError("DecentralizedOptimizer got an empty list of optimizers")
+    for member in optimizers:
+        is_sharded = check_arguments(member, model, may_be_sharded=may_be_sharded)
+    if len(optimizers) == 1:
+        return optimizers[0], is_sharded
+    return CombinedOptimizer(optimizers), is_sharded
+
+
+def _choose_algorithm(job: Learners, asynchronous: bool) -> str:
+    """Return the algorithm's name. Collective, because rank 0's environment may ask for SSGD."""
+    if choice.wants_ssgd(job):
+        return "ssgd"
+    return "adpsgd" if asynchronous else "dpsgd"
+
+
+def _make_replica(
+    optimizer: torch.optim.Optimizer,
+    model: nn.Module,
+    job: Learners,
+    kind: str,
+    members: list[list[int]],
+    is_sharded: bool,
+    mesh: DeviceMesh | None,
+) -> Replica:
+    """Return this learner's ranks: several with a shard each, several with equal weights, or one. Collective."""
+    module = model.module if isinstance(model, DistributedDataParallel) else model
+    if is_sharded or mesh is not None:
+        from horovod_dpsgd.script.state.sharded import Sharded  # loads much of PyTorch
+
+        return Sharded(optimizer, module, job, mesh)
+    if kind == "ssgd" or len(members) == job.size:
+        return Replica(optimizer, module, job)
+    replica = Replicated(optimizer, module, job, members)
+    warn_if_merged(replica, model)
+    return replica
+
+
+def _make_run(participant: Participant, job: Learners, asynchronous: bool) -> TrainingRun:
+    if not processes.is_elastic():
+        return TrainingRun(participant, job)
+    run_class = AsynchronousRun if asynchronous else elastic_run.ElasticRun
+    return run_class(participant, job)
+
+
+def _takes_set_to_none(zero_grad: Callable[..., None]) -> bool:
+    """Return whether an optimizer's `zero_grad` takes an argument. Apex's does not."""
+    if getattr(zero_grad, "__func__", None) is torch.optim.Optimizer.zero_grad:
+        return True  # `inspect.signature` is too slow for every step
+    return bool(inspect.signature(zero_grad).parameters)
+
+
 def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: str, model: nn.Module) -> Participant:
     """Bring the learners to a common state, and connect them. Collective."""
-    learners = replace(replica.learners, while_waiting=partial(attend, job.group))
+    learners = replace(replica.learners, while_waiting=partial(answer_peers, job.group))
     with learners.inside("DecentralizedOptimizer()"):
         was_trained = state_sync.start_from_mean(replica.model, learners.fixed_group)
         algorithm = choice.make_algorithm(replica, learners, settings, kind)

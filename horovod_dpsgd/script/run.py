@@ -1,6 +1,6 @@
 """Track a learner's position and state in the training run, and do the work that surrounds each step.
 
-`Run` is that of a fixed group. `ElasticRun` adds what it takes to join a job that is running.
+`TrainingRun` is that of a fixed group. `ElasticRun` adds what it takes to join a job that is running.
 """
 
 import math
@@ -28,7 +28,7 @@ from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, from_root
 from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
 
-# Saves that take this share of the time, and so many seconds in all, are worth a hint
+# Saves that take this share of the time, and so many seconds in all, are worth a hint.
 SLOW_SAVES = 0.1
 SLOW_SAVES_SECONDS = 2.0
 
@@ -42,21 +42,27 @@ def stateful(thing: Any) -> Any:
     return registered.DataState(thing) if isinstance(thing, DataLoader | Dataset | Sampler) else thing
 
 
-class Run:
-    """The state of a run beyond the optimizer's, and the hooks that `Participant` calls in every step.
+class TrainingRun:
+    """The state of a script's run beyond the optimizer's, and the hooks that `Participant` calls in every step.
+
+    This class serves a fixed group. The methods that do nothing here are overridden for elastic jobs.
 
     Args:
+        participant: The optimizer's part in the exchange.
         everyone: All processes of the job.
 
     Attributes:
         registered: The objects given to `register_state`.
         local_checkpoints: Whether each learner saves its own state in periodic checkpoints, instead of the mean.
+        omits_frozen: Whether the checkpoints of an elastic job leave out a large frozen base.
         awaits_mean: Whether a signal that has had its local checkpoint takes effect only after the mean is saved, too.
         on_step: If set, it is called when a step begins, with the job's step at the last call and now.
         before_training: Functions that are called once, when an elastic script has set everything up.
     """
 
-    local_checkpoints = omits_frozen = awaits_mean = False
+    local_checkpoints = False
+    omits_frozen = False
+    awaits_mean = False
 
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         self.participant = participant
@@ -111,10 +117,13 @@ class Run:
     # The state
 
     def begin_training(self) -> None:
+        """Call each function in `before_training`, once."""
         while self.before_training:
-            self.before_training.pop(0)()
+            callback = self.before_training.pop(0)
+            callback()
 
     def register(self, thing: Any) -> None:
+        """Add an object to the run's state. If a state was loaded before, the object gets its part of it now."""
         self.registered.append(stateful(thing))
         self._claim(len(self.registered) - 1)
 
@@ -135,29 +144,31 @@ class Run:
         return state
 
     def registered_states(self, of_shards: Callable[[Any], Any] = dtensor.local) -> dict[str, list[Any]]:
-        """Return the states of the registered objects.
+        """Return the states of the registered objects, and for each the keys of its tensors that are on a GPU.
 
         Args:
             of_shards: Converts the values of a state that has sharded tensors.
         """
         states = [self._state_of(index) for index in range(len(self.registered))]
-        states = [map_state(of_shards, state) if registered.has_shards(state) else state for state in states]
-        on_gpu = [[keys for keys, t in registered.tensors_in(state) if not t.is_cpu] for state in states]
+        on_gpu = []
+        for index, state in enumerate(states):
+            if registered.has_shards(state):
+                states[index] = map_state(of_shards, state)
+            on_gpu.append([keys for keys, tensor in registered.tensors_in(states[index]) if not tensor.is_cpu])
         return {"registered": states, "on_gpu": on_gpu}
 
     def load_registered(self, state: dict[str, Any]) -> None:
-        """Load the states of the registered objects.
-
-        Args:
-            state: Has the entries of `registered_states`.
-        """
+        """Load the result of `registered_states`. The states of objects that are not registered yet wait for them."""
         self._unclaimed = list(zip(state["registered"], state["on_gpu"], strict=True))
         self._claim(0)
 
     def _claim(self, first: int) -> None:
-        for index, thing in enumerate(self.registered[first : first + len(self._unclaimed)], first):
+        """Load the waiting states into the registered objects from index `first` on, in order."""
+        things = self.registered[first : first + len(self._unclaimed)]
+        for index, thing in enumerate(things, start=first):
             state, on_gpu = self._unclaimed.pop(0)
-            if state is not None or index not in self._optional:
+            was_left_out = state is None and index in self._optional
+            if not was_left_out:
                 registered.load(thing, state, on_gpu, self.algorithm.parameters.device)
 
     def optimizer_state(self, with_base: bool = False) -> dict[str, Any]:
@@ -176,6 +187,7 @@ class Run:
         return dict(copy_state(self.optimizer_state()))
 
     def load_from_script(self, state: dict[str, Any]) -> None:
+        """Load the argument of `DecentralizedOptimizer.load_state_dict`."""
         self.load_optimizer(state)
 
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
@@ -198,7 +210,7 @@ class Run:
         return True
 
     def saving(self, is_final: bool = False) -> AbstractContextManager[None]:
-        """Inside the block, means and reads of `is_first` are those of a checkpoint, and not the script's."""
+        """Mark a block in which means and reads of `is_first` are those of a checkpoint, and not the script's."""
         return nullcontext()
 
     def require_confirmation(self) -> None:
@@ -209,14 +221,15 @@ class Run:
 
     @contextmanager
     def saving_mean(self) -> Iterator[None]:
-        """The block saves the mean in the middle of training. If such blocks take long, the alternative is named."""
+        """Time a block that saves the mean in the middle of training, and suggest local checkpoints if that is slow."""
         start = time.monotonic()
         with self.saving():
             yield
         self._saving_seconds += time.monotonic() - start
         share = self._saving_seconds / (time.monotonic() - self._created_at)
+        is_slow = share > SLOW_SAVES and self._saving_seconds > SLOW_SAVES_SECONDS
         has_choice = self.algorithm.topology and self.replica.counterparts.size > 1 and not self.local_checkpoints
-        if has_choice and share > SLOW_SAVES and self._saving_seconds > SLOW_SAVES_SECONDS:
+        if is_slow and has_choice:
             self._saving_seconds = -math.inf  # once is enough
             if self.is_first:
                 log.warning(
@@ -227,23 +240,31 @@ class Run:
 
     def checkpoint(self) -> dict[str, Any] | None:
         """Return a copy of the first learner's state, with whole tensors, on the process that writes it. Collective."""
-        return self._checkpoint(self.is_first) if self.is_first or self.replica.is_sharded else None
+        if self.is_first or self.replica.is_sharded:  # every rank must contribute its shards
+            return self._checkpoint(keep=self.is_first)
+        return None
 
     def own_checkpoint(self) -> dict[str, Any] | None:
         """Like `checkpoint`, but on the first rank of every learner."""
-        return self._checkpoint(self._leads_learner) if self._leads_learner or self.replica.is_sharded else None
+        if self._leads_learner or self.replica.is_sharded:
+            return self._checkpoint(keep=self._leads_learner)
+        return None
 
     @cached_property
     def _leads_learner(self) -> bool:
+        """Whether this is the first rank of its learner. The first read is collective."""
         learner = self.replica.counterparts.rank
-        return self.everyone.gather(learner).index(learner) == self.everyone.rank
+        learner_of_rank = self.everyone.gather(learner)
+        return learner_of_rank.index(learner) == self.everyone.rank
 
     def _checkpoint(
         self, keep: bool, with_base: bool = False, combine: Callable[[dict[str, Any]], dict[str, Any]] = dict
     ) -> dict[str, Any] | None:
-        """Return a copy of the state for a checkpoint, or None unless `keep` is set.
+        """Gather this learner's state for a checkpoint. Collective among the ranks of a sharded learner.
 
         Args:
+            keep: Whether this rank returns a copy of the state. Otherwise it only contributes, and returns None.
+            with_base: Whether to include a frozen base.
             combine: Adds the states of the learner's other ranks.
         """
         gather = partial(dtensor.whole, keep=keep)
@@ -259,26 +280,40 @@ class Run:
         return others | {"optimizer": optimizer}
 
     def read_checkpoint(self, read: Callable[[], Any], read_copy: Callable[[int, str | None], Any]) -> Any:
-        """Return this process's state from a checkpoint, or None. It is sent only if a rank lacks it. Collective.
+        """Return this process's state from the newest checkpoint, or None if there is none. Collective.
+
+        A state is sent only if a rank cannot read it, so only rank 0 needs to see the folder of the means.
 
         Args:
-            read, read_copy: `load` and `load_copy` of a `CheckpointFolder`. Only rank 0 needs to see that of the means.
+            read: The `load` of a `CheckpointFolder`.
+            read_copy: Its `load_copy`.
         """
-        readers = self.everyone.patient()
+        readers = self.everyone.without_timeout()
         what = "reading a checkpoint"
-        state = readers.all_or_none(read if readers.rank == 0 or self.local_checkpoints else lambda: None, what)
-        own = (state["optimizer"][DECENTRALIZED]["progress"]["batches"], state.get("job")) if state else (-1, None)
+        reads_first = readers.rank == 0 or self.local_checkpoints
+        state = readers.all_or_none(read if reads_first else lambda: None, what)
+
+        # A checkpoint is known by the number of batches that it has trained on, and by the job that has written it.
+        own = (-1, None)
+        if state:
+            own = (state["optimizer"][DECENTRALIZED]["progress"]["batches"], state.get("job"))
         found = readers.gather(own, what)
         newest = max(found, key=lambda each: each[0])
-        state = state if own == newest else read_copy(*newest)
-        if newest[0] < 0 or all(readers.gather(state is not None, what)):
+        batches, job = newest
+        if own != newest:
+            state = read_copy(batches, job)
+        if batches < 0 or all(readers.gather(state is not None, what)):
             return state
-        root = found.index(newest)  # the optimizer's state has the weights, too
-        received = from_root(state | {"model": None} if readers.rank == root else None, readers, root)
+
+        root = found.index(newest)
+        sent = None
+        if readers.rank == root:
+            sent = state | {"model": None}  # the optimizer's state has the weights, too
+        received = from_root(sent, readers, root)
         return state or received
 
     def load_checkpoint(self, state: dict[str, Any]) -> None:
-        """Collective."""
+        """Resume the optimizer and the registered objects from the result of `read_checkpoint`. Collective."""
         optimizer: Any = self.algorithm.optimizer
         was_training = schedule_free.is_training(optimizer)
         self.load_optimizer(self.replica.own_state(state["optimizer"]), is_for_all=True)
@@ -287,7 +322,7 @@ class Run:
             optimizer.train()
 
     def note_checkpoint(self, path: Path, step: int) -> None:
-        """Called on the learner that has written one, by any thread."""
+        """Called on the learner that has written a checkpoint, by any thread."""
 
     def is_local_save_due(self, signals: DeferredSignals) -> bool:
         """Return whether a signal, here or elsewhere, asks this learner to save its own state at once."""
@@ -296,7 +331,8 @@ class Run:
     @contextmanager
     def requests(self, signals: DeferredSignals) -> Iterator[Callable[[int, int], Asked]]:
         """Yield a function like `on_step`, which returns what any learner's signals ask for at this step."""
-        rounds = (Reservations if self.algorithm.asynchronous else Rounds)(self.everyone, signals)
+        rounds_class = Reservations if self.algorithm.asynchronous else Rounds
+        rounds = rounds_class(self.everyone, signals)
         _open_rounds.append(rounds)
         yield lambda _last, step: rounds.asked(step)
         rounds.close()
@@ -310,7 +346,7 @@ class Run:
         if self._unclaimed:
             log.warning("the loaded state has %d more objects than register_state() was given", len(self._unclaimed))
             self._unclaimed = []
-        return self.participant.agree()
+        return self.participant.sync_initial_state()
 
     def begin_step(self) -> None:
         """Called before the average. At this point the script has stepped its schedulers as often as the optimizer."""

@@ -217,7 +217,7 @@ def test_a_step_that_is_left_out_is_no_skip_until_another_learner_has_begun_it()
     assert "rank 1 skipped step() at step 0" in stall(first, "step()")
     second.inspect_script, second._records = Script, {}  # it takes the step, and nobody waits
     second._mailbox.boxes[1].clear()
-    second.attend()
+    second.answer_peers()
     assert "skip" not in first.with_skips("a problem")
 
 
@@ -229,4 +229,4 @@ def test_only_a_deadlock_after_a_skip_that_was_seen_ends_a_wait_early(monkeypatc
     first, second = learners(2)
     first.steps, second.inspect_script = 1, lambda: Script(1, spare, Skip(is_seen, 0, 1))
     with first.inside("step()"), pytest.raises(error):
-        first.wait_for(second.attend, late, SOON)
+        first.wait_for(second.answer_peers, late, SOON)

@@ -9,7 +9,7 @@ from benchmarks.measurements.comparison import __main__ as command
 from benchmarks.measurements.comparison import plan
 from benchmarks.measurements.comparison.job import measure
 from benchmarks.measurements.comparison.learner import initial_weights
-from benchmarks.measurements.comparison.plan import Run
+from benchmarks.measurements.comparison.plan import PlannedRun
 from benchmarks.measurements.comparison.report import report, share_of_batches
 from benchmarks.measurements.comparison.runs import missing
 from benchmarks.measurements.harness.store import read
@@ -41,7 +41,7 @@ def test_a_late_final_save_lowers_the_throughput():
 def test_a_whole_job_ends_with_a_saved_model_that_has_learned(method, tmp_path, cache):
     (tmp_path / "train.txt").write_text("".join(path.read_text() for path in sorted(REPOSITORY.glob("docs/*.md"))))
     settings = {"beta_2": 0.95, "lr": 0.003, "warmup": 0.01}
-    run = Run("short", method, 0, settings, 12, (1, 1), batch_seconds=0.1, width=16)
+    run = PlannedRun("short", method, 0, settings, 12, (1, 1), batch_seconds=0.1, width=16)
     (tmp_path / "markers").mkdir()
     measured = measure(run, tmp_path, initial_weights(tmp_path, 16, 0, False), tmp_path, tmp_path / "markers/job")
     assert measured["losses"][-1] < measured["losses"][0] and measured["times"][-1] >= run.seconds

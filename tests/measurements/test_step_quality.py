@@ -13,9 +13,9 @@ import torch
 from benchmarks.measurements.step_quality import __main__ as command
 from benchmarks.measurements.step_quality import results as stored_runs
 from benchmarks.measurements.step_quality.llama import TOKENS_AT_ONCE, Llama
-from benchmarks.measurements.step_quality.training import Run, make_settings, train
+from benchmarks.measurements.step_quality.training import RunSettings, make_settings, train
 
-RUN = Run("ddp", learners=1, width=64, batch=8, steps=16, seed=0, lr=0.016, beta_2=0.95)
+RUN = RunSettings("ddp", learners=1, width=64, batch=8, steps=16, seed=0, lr=0.016, beta_2=0.95)
 VOCABULARY = 20
 
 

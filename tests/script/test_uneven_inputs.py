@@ -28,7 +28,7 @@ def joining_with(mailbox, steps):
 def test_steps_read_the_mailbox_only_now_and_then(clock, mailbox):
     joining = joining_with(mailbox, [0])
     for _ in range(20):
-        joining.attend(is_waiting=False)
+        joining.answer_peers(is_waiting=False)
         clock.now += uneven_inputs.READ_EVERY / 4
     assert mailbox.receive.call_count == 5
 
@@ -36,9 +36,9 @@ def test_steps_read_the_mailbox_only_now_and_then(clock, mailbox):
 def test_a_waiting_learner_notices_a_join_at_once_and_then_announces_every_step(clock, mailbox):
     steps = [4]
     joining = joining_with(mailbox, steps)
-    joining.attend(is_waiting=False)
+    joining.answer_peers(is_waiting=False)
     mailbox.receive.side_effect = [(1, (True, [3])), None]
-    joining.attend(is_waiting=True)
+    joining.answer_peers(is_waiting=True)
     steps[0] += 1
-    joining.attend(is_waiting=False)
+    joining.answer_peers(is_waiting=False)
     assert [call.args for call in mailbox.send.call_args_list] == [((False, [4]), 1), ((False, [5]), 1)]

@@ -79,7 +79,7 @@ def main() -> None:
     tunable = list(dict.fromkeys(key for grid in plan.GRIDS.values() for key in grid))
     add("--settings", nargs="+", choices=tunable, default=tunable, help="for `tune`, in this order (default: all)")
     add("--seeds", type=count, default=3, metavar="N", help="default: %(default)s")
-    add("--seconds", type=count, metavar="N", help=f"of each run (default: {plan.Run.seconds})")
+    add("--seconds", type=count, metavar="N", help=f"of each run (default: {plan.PlannedRun.seconds})")
     add("--torchft-timeout", type=count, metavar="SECONDS", help=f"of its all-reduce (default: {plan.TIMEOUT})")
     add("--jobs", type=count, default=1, metavar="N", help="runs that start together; two cores carry 3 (default: 1)")
     args = parser.parse_args()

@@ -25,7 +25,7 @@ from torch import Tensor
 from torch.distributed import run as torchrun
 
 from benchmarks.measurements.comparison import learner
-from benchmarks.measurements.comparison.plan import ELASTIC, OF_TORCHFT, TIMEOUT, Run
+from benchmarks.measurements.comparison.plan import ELASTIC, OF_TORCHFT, TIMEOUT, PlannedRun
 from benchmarks.measurements.harness import mpi, proxy
 from benchmarks.measurements.harness.fork_server import ForkServer
 from benchmarks.measurements.two_hosts.netns import on_host, run_on_host1
@@ -46,7 +46,7 @@ class Job:
     several times as long as on separate machines, and would slow down all other learners.
     """
 
-    def __init__(self, run: Run, task: LanguageTask, initial: Tensor, folder: str, log: IO[str]) -> None:
+    def __init__(self, run: PlannedRun, task: LanguageTask, initial: Tensor, folder: str, log: IO[str]) -> None:
         self.run = run
         self.progress = learner.SharedProgress(run, initial)
         self._task = task
@@ -163,11 +163,11 @@ class Job:
             learner.learn(self.run, int(index), self._task, self.progress, self._folder)
 
 
-def hosts_of(run: Run) -> int:
+def hosts_of(run: PlannedRun) -> int:
     return len(run.speeds) + sum(kind == "silent" for _, kind, _ in run.faults())
 
 
-def measure(run: Run, text: Path, initial: Tensor, logs: Path, marker: Path) -> dict[str, Any]:
+def measure(run: PlannedRun, text: Path, initial: Tensor, logs: Path, marker: Path) -> dict[str, Any]:
     """Run a job, on new emulated hosts if it needs them, and return the results. Raises MachineError if it fails.
 
     Args:
@@ -193,7 +193,7 @@ def measure(run: Run, text: Path, initial: Tensor, logs: Path, marker: Path) -> 
     return dict(json.loads(done.stdout))
 
 
-def _measure_here(run: Run, text: Path, log: Path, marker: Path) -> dict[str, Any]:
+def _measure_here(run: PlannedRun, text: Path, log: Path, marker: Path) -> dict[str, Any]:
     for module in ["torch._dynamo", *(["torchft.local_sgd"] if run.method in OF_TORCHFT else [])]:
         importlib.import_module(module)  # once, and not in each learner
     # torchrun's rendezvous calls inspect.stack() often. For the frames of `python -m` that would search all modules.
@@ -270,4 +270,4 @@ def _cpu_ticks() -> np.ndarray:
 if __name__ == "__main__":
     fields, names, cores = json.loads(sys.argv[1])
     os.sched_setaffinity(0, cores)  # the learners mostly sleep, so let each take whichever core is free
-    print(json.dumps(_measure_here(Run(**fields), *map(Path, names))))
+    print(json.dumps(_measure_here(PlannedRun(**fields), *map(Path, names))))

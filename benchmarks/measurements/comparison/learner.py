@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.measurements.comparison.methods import Step, TrainingState, by_ddp, by_dpsgd, by_torchft
-from benchmarks.measurements.comparison.plan import BASELINES, OF_TORCHFT, Run
+from benchmarks.measurements.comparison.plan import BASELINES, OF_TORCHFT, PlannedRun
 from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd.training.config import recipe_file
 
@@ -27,7 +27,7 @@ EVALUATION_BATCHES = 5  # as long as an evaluation takes
 class SharedProgress:
     """Memory that the learners share with the process that measures them, with a row for each learner."""
 
-    def __init__(self, run: Run, initial: Tensor) -> None:
+    def __init__(self, run: PlannedRun, initial: Tensor) -> None:
         self.initial = initial
         self.weights = initial.repeat(len(run.speeds), 1).share_memory_()
         # start, end: on the monotonic clock, 0 until then. mean_seconds: what the last evaluation waited for its model
@@ -83,7 +83,7 @@ def network(task: LanguageTask, weights: Tensor) -> nn.Module:
     return model
 
 
-def learn(run: Run, index: int, task: LanguageTask, progress: SharedProgress, folder: Path) -> None:
+def learn(run: PlannedRun, index: int, task: LanguageTask, progress: SharedProgress, folder: Path) -> None:
     """Train, and wait until the process is killed.
 
     Args:
@@ -138,7 +138,7 @@ def _wait_for_replicas(progress: SharedProgress) -> None:
     time.sleep(0.3)  # until their heartbeats have reached the lighthouse
 
 
-def _compute_gradients(run: Run, index: int, task: LanguageTask, progress: SharedProgress, step: Step) -> None:
+def _compute_gradients(run: PlannedRun, index: int, task: LanguageTask, progress: SharedProgress, step: Step) -> None:
     """Run a batch, and sleep for the rest of the time that a GPU would take."""
     began = time.monotonic()
     shares = run.shares()

@@ -19,7 +19,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.optim import Optimizer
 
 import horovod_dpsgd as dpsgd
-from benchmarks.measurements.comparison.plan import TIMEOUT, Run
+from benchmarks.measurements.comparison.plan import TIMEOUT, PlannedRun
 from horovod_dpsgd.system.files import atomic_file
 
 CHECKPOINT_EVERY = 50  # steps, for the methods that need a checkpoint only if all hosts are lost
@@ -62,7 +62,7 @@ class TrainingState(NamedTuple):
         self.adamw.load_state_dict(state["optimizer"])
 
 
-def by_dpsgd(run: Run, learner: TrainingState) -> Iterator[Step]:
+def by_dpsgd(run: PlannedRun, learner: TrainingState) -> Iterator[Step]:
     model = learner.model
     disk = learner.folder / os.environ["COMPARISON_HOST"]
     options: dict[str, Any] = {"asynchronous": True, "compression": "auto"} if run.method == "dpsgd" else {}
@@ -74,7 +74,7 @@ def by_dpsgd(run: Run, learner: TrainingState) -> Iterator[Step]:
     model.load_state_dict(torch.load(max(disk.glob("checkpoint-*.pt")))["model"])
 
 
-def by_ddp(run: Run, learner: TrainingState) -> Iterator[Step]:
+def by_ddp(run: PlannedRun, learner: TrainingState) -> Iterator[Step]:
     distributed.init_process_group("gloo")
     # Only now, because the ranks may take longer to start
     distributed.distributed_c10d._set_pg_timeout(timedelta(seconds=TIMEOUT))
@@ -94,7 +94,7 @@ def by_ddp(run: Run, learner: TrainingState) -> Iterator[Step]:
         yield Step(step * sum(run.shares()), module, learner.adamw)
 
 
-def by_torchft(run: Run, learner: TrainingState) -> Iterator[Step]:
+def by_torchft(run: PlannedRun, learner: TrainingState) -> Iterator[Step]:
     import torchft
     from torchft.local_sgd import DiLoCo
 

@@ -12,7 +12,7 @@ TIMEOUT = 15
 
 
 @dataclass(frozen=True)
-class Run:
+class PlannedRun:
     """One job, which has `seconds` to train.
 
     Attributes:
@@ -124,13 +124,13 @@ NAMES = {
 }
 
 
-def planned(situation: str, method: str, seed: int, **details: Any) -> Run:
+def planned(situation: str, method: str, seed: int, **details: Any) -> PlannedRun:
     """Return a run with the method's tuned settings."""
     link = "slow-link" if details.get("rate") else "fast-network"
-    return Run(situation, method, seed, TUNED[link, TUNED_AS.get(method, method)], **details)
+    return PlannedRun(situation, method, seed, TUNED[link, TUNED_AS.get(method, method)], **details)
 
 
-def trial(situation: str, method: str, settings: dict[str, float]) -> Run:
+def trial(situation: str, method: str, settings: dict[str, float]) -> PlannedRun:
     """Return a run for tuning."""
     name = "-".join(map(str, [situation, *settings.values()]))
-    return Run(name, method, TUNING_SEED, settings, hosts=True, **SITUATIONS[situation])
+    return PlannedRun(name, method, TUNING_SEED, settings, hosts=True, **SITUATIONS[situation])

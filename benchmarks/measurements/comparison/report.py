@@ -12,7 +12,7 @@ from horovod_dpsgd.report import figures
 from horovod_dpsgd.report.runs import grouped
 from horovod_dpsgd.report.table import markdown, median_and_range
 
-Result = dict[str, Any]  # a line of a results file: the fields of a `Run`, and what was measured
+Result = dict[str, Any]  # a line of a results file: the fields of a `PlannedRun`, and what was measured
 
 
 def share_of_batches(result: Result) -> float:

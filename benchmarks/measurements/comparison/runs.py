@@ -13,7 +13,7 @@ from tempfile import TemporaryDirectory
 from benchmarks.common.cache import cache_folder
 from benchmarks.measurements.comparison.job import measure
 from benchmarks.measurements.comparison.learner import initial_weights
-from benchmarks.measurements.comparison.plan import OF_TORCHFT, Run
+from benchmarks.measurements.comparison.plan import OF_TORCHFT, PlannedRun
 from benchmarks.measurements.comparison.report import Result
 from benchmarks.measurements.harness.store import ResultStore, read
 from benchmarks.measurements.two_hosts.netns import why_not
@@ -43,7 +43,7 @@ def find_text(data_dir: Path | None) -> Path:
     return path.parent
 
 
-def missing(runs: Sequence[Run], results: Sequence[Result], text: str) -> list[Run]:
+def missing(runs: Sequence[PlannedRun], results: Sequence[Result], text: str) -> list[PlannedRun]:
     """Return the runs that have no result. Raises UserError for a result that would share a cell with unlike runs."""
     left = []
     for run in runs:
@@ -57,7 +57,7 @@ def missing(runs: Sequence[Run], results: Sequence[Result], text: str) -> list[R
     return left
 
 
-def measure_all(runs: Sequence[Run], path: Path, data_dir: Path | None, jobs: int = 1) -> list[Result]:
+def measure_all(runs: Sequence[PlannedRun], path: Path, data_dir: Path | None, jobs: int = 1) -> list[Result]:
     """Append the missing results to the file, and return all that it holds. Raises MachineError if a run has failed.
 
     Args:

@@ -22,7 +22,7 @@ from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from benchmarks.measurements.comparison.plan import NAMES, OF_TORCHFT, Run, planned
+from benchmarks.measurements.comparison.plan import NAMES, OF_TORCHFT, PlannedRun, planned
 from benchmarks.measurements.comparison.report import report as compared
 from benchmarks.measurements.comparison.runs import TEXT_HELP, measure_all
 from benchmarks.measurements.harness.store import read
@@ -38,7 +38,7 @@ METHODS = {
 WIDTHS = (32, 512)  # of the networks of `cost`
 
 
-def runs_of(what: str, method: str, seed: int, seconds: int | None) -> list[Run]:
+def runs_of(what: str, method: str, seed: int, seconds: int | None) -> list[PlannedRun]:
     if what == "cost":
         busy = {"seconds": seconds or 5, "speeds": (1, 1), "batch": 1, "batch_seconds": 0}
         return [planned(f"width-{width}", method, seed, width=width, **busy) for width in WIDTHS]

@@ -22,7 +22,7 @@ import torch
 
 from benchmarks.measurements.comparison.runs import TEXT_HELP, find_text
 from benchmarks.measurements.step_quality.results import DEFAULT_WIDTH, Results
-from benchmarks.measurements.step_quality.training import Run
+from benchmarks.measurements.step_quality.training import RunSettings
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
@@ -48,11 +48,11 @@ MIN_TUNING_STEPS = 800  # a shorter run mostly shows how soon the model leaves i
 DDP_LENGTHS = (1, 3 / 4, 1 / 2, 1 / 4, 1 / 8, 1 / 16)  # the lengths of DDP's runs, as fractions of the steps
 
 
-def tuning_steps(run: Run) -> int:
+def tuning_steps(run: RunSettings) -> int:
     return max(round(TUNING_LENGTH * run.steps), min(MIN_TUNING_STEPS, run.steps))
 
 
-def tuned(run: Run, results: Results) -> Run:
+def tuned(run: RunSettings, results: Results) -> RunSettings:
     """Tune one setting after the other: try lower values for as long as the loss falls, and then higher ones."""
     best = replace(run, seed=TUNING_SEED, steps=tuning_steps(run))
     for key, grid in GRIDS.items():
@@ -66,12 +66,12 @@ def tuned(run: Run, results: Results) -> Run:
     return replace(best, seed=run.seed, steps=run.steps)
 
 
-def ddp_candidates(ddp: Run) -> list[Run]:
+def ddp_candidates(ddp: RunSettings) -> list[RunSettings]:
     """A run that is longer than the tuning runs may need a lower learning rate."""
     return [ddp, replace(ddp, lr=ddp.lr / 2)] if ddp.steps > tuning_steps(ddp) else [ddp]
 
 
-def worth(loss: float, ddp: Run, results: Results) -> float:
+def worth(loss: float, ddp: RunSettings, results: Results) -> float:
     """Return the percentage of its steps in which DDP reaches `loss`. Beyond `DDP_LENGTHS` it is extrapolated.
 
     It uses the two neighbouring runs. DDP's curve flattens, so a line through all runs would overstate the percentage.
@@ -88,10 +88,10 @@ def worth(loss: float, ddp: Run, results: Results) -> float:
     return 100 * math.exp(line(loss))
 
 
-def best_table(ddp: Run, args: argparse.Namespace, results: Results) -> str:
+def best_table(ddp: RunSettings, args: argparse.Namespace, results: Results) -> str:
     """Return the table of each method at its best settings."""
 
-    def losses(run: Run) -> list[float]:
+    def losses(run: RunSettings) -> list[float]:
         return [results.loss(replace(run, seed=seed)) for seed in range(args.seeds)]
 
     best_ddp = min(ddp_candidates(ddp), key=lambda run: statistics.median(losses(run)))
@@ -106,7 +106,7 @@ def best_table(ddp: Run, args: argparse.Namespace, results: Results) -> str:
     return markdown([f"{ddp.steps} steps", "Learners", "Settings", "Held-out loss", "Times DDP's steps"], rows)
 
 
-def untuned_table(ddp: Run, args: argparse.Namespace, results: Results) -> str:
+def untuned_table(ddp: RunSettings, args: argparse.Namespace, results: Results) -> str:
     """Return the table of the loss above DDP's in short runs with DDP's settings, for the largest --learners."""
     runs = [replace(ddp, steps=tuning_steps(ddp), seed=seed) for seed in range(args.seeds)]
     learners = max(args.learners)
@@ -117,7 +117,7 @@ def untuned_table(ddp: Run, args: argparse.Namespace, results: Results) -> str:
     return markdown([f"{tuning_steps(ddp)} steps", "Learners", "DDP's settings", "Loss above DDP's"], rows)
 
 
-def _settings(run: Run) -> str:
+def _settings(run: RunSettings) -> str:
     return ", ".join(f"{key} {getattr(run, key)}" for key in GRIDS if getattr(run, key))
 
 
@@ -127,7 +127,7 @@ def compare(args: argparse.Namespace) -> str:
     steps = args.steps or results.task.samples // batch
     if steps * batch > results.task.samples:
         raise UserError(f"the text has only {results.task.samples // batch} batches: reduce --steps")
-    ddp = tuned(Run("ddp", 1, args.width, batch, steps, seed=0, lr=0.004, beta_2=0.99), results)
+    ddp = tuned(RunSettings("ddp", 1, args.width, batch, steps, seed=0, lr=0.004, beta_2=0.99), results)
     parts = [best_table(ddp, args, results)]
     if "slow-momentum" in args.methods:
         parts.append(untuned_table(ddp, args, results))

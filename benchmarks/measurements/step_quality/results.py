@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.measurements.comparison.learner import language_task
 from benchmarks.measurements.harness.store import ResultStore
-from benchmarks.measurements.step_quality.training import Run, train
+from benchmarks.measurements.step_quality.training import RunSettings, train
 from horovod_dpsgd.terminal.progress import say
 
 DEFAULT_WIDTH = 64
@@ -44,7 +44,7 @@ class Results:
         self._inputs = {"code": code_digest(), "tokens": self.task.known_by()}
         self.older_commits: dict[str, set[str]] = {}
 
-    def loss(self, run: Run) -> float:
+    def loss(self, run: RunSettings) -> float:
         """Return the held-out loss of a run. It is infinite if the run has diverged."""
         settings = asdict(run) | {"text": self._text}
         lines = self._store.find(settings | self._inputs)

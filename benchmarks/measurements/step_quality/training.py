@@ -20,7 +20,7 @@ WARMUP = 0.2
 
 
 @dataclass(frozen=True)
-class Run:
+class RunSettings:
     """The settings of a run.
 
     Attributes:
@@ -43,7 +43,10 @@ class Run:
     outer_momentum: float | None = None
 
 
-def make_settings(run: Run) -> Settings:
+Run = RunSettings  # its released name
+
+
+def make_settings(run: RunSettings) -> Settings:
     """Return a method's settings. DiLoCo's period gives it the traffic of `compression=64`, assuming 8-bit weights."""
     if run.method == "ddp":
         return Settings(clip_norm=CLIP_NORM)
@@ -61,7 +64,7 @@ def make_settings(run: Run) -> Settings:
     )
 
 
-def train(run: Run, task: LanguageTask) -> float:
+def train(run: RunSettings, task: LanguageTask) -> float:
     """Return the held-out loss of the learners' mean weights."""
     llama = Llama(task.classes, run.width)
     n = run.learners

@@ -10,7 +10,7 @@ from matplotlib.figure import Figure
 from torch import Tensor
 
 from benchmarks.paper.landscape import planes
-from benchmarks.paper.landscape.solutions import Landscape, Run, identity
+from benchmarks.paper.landscape.solutions import Landscape, TrainedRun, identity
 from benchmarks.paper.points import Point
 from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.report.table import markdown
@@ -74,10 +74,10 @@ class Picture(ABC):
     def table(self, measured: Sequence[Point]) -> str:
         """Return the numbers as a Markdown table."""
 
-    def points_of(self, run: Run, measured: Sequence[Point]) -> list[Point]:
+    def points_of(self, run: TrainedRun, measured: Sequence[Point]) -> list[Point]:
         return [point for point in measured if point["run"] == run.name]
 
-    def place(self, run: Run, manifest: Manifest | None = None) -> Point:
+    def place(self, run: TrainedRun, manifest: Manifest | None = None) -> Point:
         """Return the keys that identify a checkpoint of a run; default: the newest."""
         saved = manifest or run.newest
         return {"run": run.name, "step": saved.step, "checkpoint": identity(saved)}

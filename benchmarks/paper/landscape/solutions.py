@@ -31,8 +31,8 @@ Checkpoint = Manifest | ScriptCheckpoint  # of a fixed group, or of an elastic j
 
 
 @dataclass(frozen=True)
-class Run:
-    """A run with a solution.
+class TrainedRun:
+    """A run whose newest checkpoint is a solution in the landscape.
 
     Attributes:
         name: The name of its folder, which must be unique among the runs.
@@ -70,6 +70,9 @@ class Run:
         return manifests
 
 
+Run = TrainedRun  # its released name
+
+
 class Landscape:
     """The loss on training samples, as a function of the weights, and the runs of its task and model.
 
@@ -78,7 +81,7 @@ class Landscape:
         at_once: Batch size. The model is in evaluation mode, and samples are not augmented (Li et al. 2018).
     """
 
-    def __init__(self, runs: list[Run], task: Task, device: str, samples: int, at_once: int) -> None:
+    def __init__(self, runs: list[TrainedRun], task: Task, device: str, samples: int, at_once: int) -> None:
         self.runs = runs
         self.task = task
         self.device = device
@@ -87,7 +90,7 @@ class Landscape:
         self.objective = Objective(self.model, partial(task.loss, self.model), batches)
         self._cached: tuple[Checkpoint | None, dict[str, Tensor]] = None, {}  # only the last: models may be large
 
-    def run(self, name: str) -> Run:
+    def run(self, name: str) -> TrainedRun:
         return next(run for run in self.runs if run.name == name)
 
     def enter(self, saved: Checkpoint) -> Tensor:
@@ -157,18 +160,20 @@ def open_runs(
     return Landscape(runs, task, recipe.device, samples, at_once)
 
 
-def _open(folder: Path, learners: Learners) -> Run:
+def _open(folder: Path, learners: Learners) -> TrainedRun:
     if not (folder / CONFIG).exists():
         raise UserError(f"{folder} holds no run: {CONFIG} is missing")
     recipe = recipe_file.load(str(folder / CONFIG), folder, {"device": "cpu"})
     newest: Checkpoint | None
     if (folder / run_folder.JOB).exists():
-        newest = learners.patient().by_first(partial(script_checkpoint.find, [folder / "checkpoints"], None, folder))
+        newest = learners.without_timeout().by_first(
+            partial(script_checkpoint.find, [folder / "checkpoints"], None, folder)
+        )
     else:
         newest = checkpoint.newest(folder / "checkpoints", lambda line: print(line, flush=True), learners)
     if newest is None:
         raise UserError(f"{folder} holds no checkpoint")
-    return Run(folder.resolve().name, folder, recipe, newest)
+    return TrainedRun(folder.resolve().name, folder, recipe, newest)
 
 
 def identity(saved: Checkpoint) -> str:

@@ -12,7 +12,7 @@ from torch import Tensor
 from benchmarks.paper.landscape import drawing, hessian
 from benchmarks.paper.landscape.objective import mean_and_error
 from benchmarks.paper.landscape.picture import OfEachRun, Picture, number
-from benchmarks.paper.landscape.solutions import Run
+from benchmarks.paper.landscape.solutions import TrainedRun
 from benchmarks.paper.landscape.stability import largest_stable_rate
 from benchmarks.paper.points import Point
 from horovod_dpsgd import topology
@@ -68,7 +68,7 @@ class Eigenvalues(OfEachRun):
         return super().table(measured) + "\n\n" + markdown(header, rows)
 
 
-def _stable_rates(run: Run, curvature: float) -> list[str]:
+def _stable_rates(run: TrainedRun, curvature: float) -> list[str]:
     """Return the rates up to which SSGD, and DPSGD with the run's topology, are stable at this curvature."""
     recipe = run.recipe
     learners = run.learners

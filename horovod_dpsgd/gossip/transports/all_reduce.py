@@ -35,7 +35,7 @@ class AllReduceExchange(Exchange):
 
     def finish_messages(self) -> None:
         if isinstance(self._group, NcclGroup):
-            self._group.close(self.learners.patient())
+            self._group.close(self.learners.without_timeout())
             return
         with suppress(RuntimeError):  # a learner has ended before this one, so nobody needs the sum
             self._finish_transfers()

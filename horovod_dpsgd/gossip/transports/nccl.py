@@ -47,7 +47,7 @@ class NcclExchange(PartnerExchange):
         return {peer for step in range(graph.period) for peer in graph.partners(step, rank)}
 
     def finish_messages(self) -> None:
-        self._gpus.close(self.learners.patient())
+        self._gpus.close(self.learners.without_timeout())
         super().finish_messages()
 
     def _buffer(self, step: int) -> Tensor:

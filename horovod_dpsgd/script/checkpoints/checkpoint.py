@@ -25,7 +25,7 @@ from horovod_dpsgd.job.signals import Asked, DeferredSignals, Minutes
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checkpoints.folder import TEMPORARY, CheckpointFolder
-from horovod_dpsgd.script.run import Run
+from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
@@ -56,7 +56,7 @@ def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callabl
 class Checkpoint:
     """Resumes a script's run, and decides when and how it is saved. See `DecentralizedOptimizer.checkpointing`."""
 
-    def __init__(self, run: Run, folder: Path, every: int, keep: int = 2, minutes: Minutes = 0) -> None:
+    def __init__(self, run: TrainingRun, folder: Path, every: int, keep: int = 2, minutes: Minutes = 0) -> None:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every is a number of steps, 1 or more, not {every!r}")
         if not isinstance(keep, int) or keep < 0:
@@ -67,7 +67,7 @@ class Checkpoint:
         self._every = every
         self._keep = keep
         self._minutes = minutes
-        self._learners = run.everyone.patient()
+        self._learners = run.everyone.without_timeout()
         self._signals = DeferredSignals()
         self._path = folder.expanduser().absolute()
         self._writer: threading.Thread | None = None
@@ -187,7 +187,8 @@ class Checkpoint:
             if asked:
                 self._finish_writing()
         if asked:
-            self._learners.fixed_group.patient().barrier()  # the first rank that ends makes a launcher kill the others
+            # The first rank that ends makes a launcher kill the others.
+            self._learners.fixed_group.without_timeout().barrier()
             self._signals.deliver(must_end=asked is Asked.END)
 
     def _deliver_if_written(self) -> None:

@@ -41,7 +41,7 @@ from horovod_dpsgd.script import mean
 from horovod_dpsgd.script.elastic import rank_states, trained_parameters
 from horovod_dpsgd.script.elastic.joining import PROGRESS, WEIGHTS, WHOLE, Joining, is_ahead
 from horovod_dpsgd.script.elastic.schedules import has_unregistered_scheduler
-from horovod_dpsgd.script.run import Run, stateful
+from horovod_dpsgd.script.run import TrainingRun, stateful
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.script.step.participant import Participant
@@ -67,7 +67,7 @@ class Repair(Enum):
     REFRESH_WEIGHTS = auto()
 
 
-class ElasticRun(Run):
+class ElasticRun(TrainingRun):
     """Connects a script to an elastic job: it gives and loads the states that `Joining` moves, and agrees on saves.
 
     _membership: None on a follower.
@@ -372,7 +372,7 @@ class ElasticRun(Run):
 
     def start_from_own(self) -> None:
         """Take what the script has loaded for the state of this learner."""
-        self.participant.agree()
+        self.participant.sync_initial_state()
         self._accept_weights()
         self._weights_taken = None
         if self._membership:

@@ -33,7 +33,9 @@ class StateDictCallers:
         if step in self._alone_at:
             return False
         end = time.perf_counter() + (CALLER_TIMEOUT / 10 if self._alone_at else CALLER_TIMEOUT)
-        learners.patient().wait_for(lambda: count() > 0 or time.perf_counter() > end, lambda: "no other rank calls it")
+        learners.without_timeout().wait_for(
+            lambda: count() > 0 or time.perf_counter() > end, lambda: "no other rank calls it"
+        )
         if callers:
             learners.wait_for(lambda: count() == learners.size - 1, lambda: "only some ranks call get_state_dict()")
         else:

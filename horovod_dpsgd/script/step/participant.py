@@ -1,10 +1,10 @@
-"""One optimizer's part in the exchange: when it publishes and averages, and how it tracks the script's changes."""
+"""Fit an algorithm's exchange of weights into a user's training loop, which the library does not control."""
 
 from __future__ import annotations
 
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Protocol, cast
@@ -40,7 +40,7 @@ open_in: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in
 
 
 class StepHooks(Protocol):
-    """Called in every step, also in one that only averages. `run.Run` describes them."""
+    """The hooks of every step, also of one that only averages. `run.TrainingRun` implements and describes them."""
 
     def prepare_step(self) -> bool: ...
     def begin_step(self) -> None: ...
@@ -48,19 +48,25 @@ class StepHooks(Protocol):
 
 
 class Participant:
-    """What a `DecentralizedOptimizer` shares with other learners and optimizers. Creating one is collective.
+    """One `DecentralizedOptimizer`'s part in the exchange. Creating one is collective.
+
+    It decides when the weights are published, and keeps the learners in step whatever the script does in between: load
+    a state, add parameters, change the weights, skip a step, or run out of batches. A step calls `sync_with_script`,
+    `begin_step`, `average_and_update` and `end_step`, in this order.
 
     Args:
-        job: All processes.
-        ranks: How many divide the data.
+        algorithm: Exchanges the weights, and updates them.
+        model: The model as the script calls it, with any wrapper such as DDP.
+        job: The group of all processes.
+        ranks: The number of ranks that divide the data.
         replica: The ranks of this learner.
 
     Attributes:
         run: Returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
         is_published: Whether the algorithm has begun its current step.
-        is_stepping: Whether the script has, too.
-        shares_parameters: Whether another optimizer also averages some parameters, so that an early copy would be
-            stale.
+        is_stepping: Whether the script has begun it too.
+        shares_parameters: Whether another optimizer also averages some of the parameters. Weights that are published
+            early would then be stale.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, ranks: int, replica: Replica) -> None:
@@ -68,6 +74,7 @@ class Participant:
         self.job = job
         self.replica = replica
         self.run: Callable[[], StepHooks | None] = lambda: None
+
         self.usage = ModelUsage(algorithm, model, self._before_training_pass)
         self.frozen_base = FrozenBase()
         self.timing = PublishTiming(algorithm)
@@ -76,18 +83,26 @@ class Participant:
         self.state_sync: StateSync = StateSync(algorithm, is_in_training, ranks, self.frozen_base.changed.keys())
         self.uneven_inputs = UnevenInputs(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.callers = StateDictCallers(algorithm.learners.fixed_group)
-        is_first = not self.of_model()
-        self.usage.may_warn &= is_first  # one warning for a model is enough
+
+        is_first = not self.of_model()  # of the model's optimizers
+        if not is_first:
+            self.usage.may_warn = False  # one warning for a model is enough
         self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.uneven_inputs.refuse, is_first, job.rank)
         self.observers: list[StepObserver] = list(self.checks.observers)
         if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
             self.observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
-        self.is_published = self.is_stepping = self.is_closed = self.shares_parameters = False
+
+        self.is_published = False
+        self.is_stepping = False
+        self.is_closed = False
+        self.shares_parameters = False
         self._joined_at = 0  # the step of the last join
         self._thread = threading.current_thread()  # the training thread
         open_in[job].append(self)
         algorithm.learners.whereabouts.of_job.inspect_script = partial(_inspect_script, job)
         self.note_new_exchange()
+
+    # Publishing the weights. The earlier that happens, the more of the transfer overlaps with the computation.
 
     def publish(self) -> None:
         """Let partners read the current weights. Only the first call for a step has an effect."""
@@ -98,58 +113,70 @@ class Participant:
 
     def publish_if_safe(self) -> None:
         """Publish at the script's request, unless it changes its weights afterwards, which would lose the average."""
-        is_ready = self.state_sync.is_reached and not (self.is_closed or self.shares_parameters)
-        if is_ready and not (self.timing.has_changed_lately() or self.skips.is_ahead()):
-            self.publish()
+        if self.is_closed or self.shares_parameters or not self.state_sync.is_reached:
+            return
+        if self.timing.has_changed_lately() or self.skips.is_ahead():
+            return
+        self.publish()
 
     def _publish_early(self) -> None:
-        may_publish = not (self.is_published or self.shares_parameters) and self.timing.may_publish()
-        is_ready = may_publish and self.state_sync.is_reached and not self.algorithm.has_new_parameters()
-        if is_ready and not self.skips.is_ahead():
-            with self.algorithm.learners.inside("step()"):
-                self.publish()
+        """Publish before `step()`, if the weights are not expected to change until then."""
+        if self.is_published or self.shares_parameters or not self.timing.may_publish():
+            return
+        if not self.state_sync.is_reached or self.algorithm.has_new_parameters() or self.skips.is_ahead():
+            return
+        with self.algorithm.learners.inside("step()"):
+            self.publish()
 
     def _before_training_pass(self, is_synchronized: bool) -> None:
-        self.skips.passes.note_forward(isinstance(self.usage.outermost, DistributedDataParallel), is_synchronized)
+        """Called by the model's hook before each forward pass in training."""
+        has_ddp = isinstance(self.usage.outermost, DistributedDataParallel)
+        self.skips.passes.note_forward(has_ddp, is_synchronized)
         self.make_up_for_skips()
         self.timing.note_forward()
         self._publish_early()
 
-    # Following the script: between steps it may have loaded a state, added parameters, or changed the weights
+    # Between steps the script may have loaded a state, added parameters, or changed the weights.
 
-    def follow(self) -> bool:
-        """Bring the exchange up to date. Collective. Returns False if the gradients are those of replaced weights."""
+    def sync_with_script(self) -> bool:
+        """Bring the exchange up to date with what the script has done since the last step. Collective.
+
+        Returns:
+            Whether this learner has kept its weights. If not, its gradients belong to the old ones.
+        """
         self.replica.refresh()
         self.replica.begin_step()
         has_changed = self.timing.observe()  # before the weights may be replaced
-        keeps_weights = self.follow_parameters()
-        self._follow_weights(has_changed)
+        keeps_weights = self.sync_parameters()
+        self._handle_changed_weights(has_changed)
         return keeps_weights
 
-    def follow_parameters(self) -> bool:
-        """Do the part of `follow` that may give this learner other weights."""
+    def sync_parameters(self) -> bool:
+        """Do the part of `sync_with_script` that may replace this learner's weights, and return the same."""
         run = self.run()
-        keeps_weights = run.prepare_step() if run else self.agree()
+        kept_by_state = run.prepare_step() if run else self.sync_initial_state()
         self.is_stepping = True  # learners without batches learn of it, and take part in what follows
-        return self.take_new_parameters() and keeps_weights
+        kept_by_parameters = self.take_new_parameters()
+        return kept_by_state and kept_by_parameters
 
-    def agree(self) -> bool:
-        """Agree on the state to start from, if that is due. Returns whether this learner has kept its weights.
+    def sync_initial_state(self) -> bool:
+        """Give all learners the same state to start from, if that is due. Return whether this one kept its weights.
 
         All optimizers of the model do it at once, because a learner without batches does not know whose step is next.
         """
         if self.state_sync.is_reached:
             return True
-        keeps_weights = all([other._agree_alone() for other in self.of_model() if not other.state_sync.is_reached])
+        kept = [other._sync_own_initial_state() for other in self.of_model() if not other.state_sync.is_reached]
+        keeps_weights = all(kept)
         if not keeps_weights and isinstance(self.algorithm, Decentralized):
             self.algorithm.model.zero_grad()  # the other optimizers must not use these gradients either
         return keeps_weights
 
-    def _agree_alone(self) -> bool:
-        # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained
+    def _sync_own_initial_state(self) -> bool:
+        # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained.
         with torch.inference_mode(False):
-            keeps_weights = self.take_new_parameters()  # a loaded state may concern them, too
-            keeps_weights = self.state_sync.reach() and keeps_weights
+            kept_by_parameters = self.take_new_parameters()  # a loaded state may concern them, too
+            kept_by_state = self.state_sync.reach()
             self.state_sync.saved_weights.begin()
             if self.algorithm.masters.of:  # a loaded state may have replaced the copies
                 self.algorithm.take_new_parameters()
@@ -158,16 +185,17 @@ class Participant:
         self._joined_at = self.algorithm.step
         for other in self.of_model():
             other.state_sync.weights_may_differ = True
-        return keeps_weights
+        return kept_by_state and kept_by_parameters
 
     def take_new_parameters(self) -> bool:
+        """Exchange parameters that the script has added or unfrozen. Return whether this learner kept its weights."""
         if not self.algorithm.has_new_parameters():
             return True
         keeps_weights = self.algorithm.take_new_parameters()
         self.note_new_exchange()
         return keeps_weights
 
-    def _follow_weights(self, has_changed: bool | None) -> None:
+    def _handle_changed_weights(self, has_changed: bool | None) -> None:
         """Exchange new master copies, and handle weights that have changed since they were published.
 
         A single change costs one average. After repeated ones (clipping, masks, decay by hand) the weights are
@@ -188,30 +216,44 @@ class Participant:
         algorithm = self.algorithm
         together = self.of_model()
         if isinstance(algorithm, SSGD) and algorithm.gradients.uneven:
-            self.agree()
+            self.sync_initial_state()
             algorithm.gradients.uneven.__exit__(None, None, None)  # DDP gives all the weights of the last to join
             for other in together:
                 catch_up(other.algorithm)
             return
+
         with ExitStack() as stack:
             for other in together:
                 stack.enter_context(other.skips.joined())
             if isinstance(self.replica, Replicated):
                 stack.enter_context(self.replica.gradients.joined())
-                self._follow_own_ranks(together)
-            self.agree()
-            for most in self.uneven_inputs.join():
-                behind = [pair for pair in zip(together, most, strict=True) if pair[0].algorithm.step < pair[1]]
-                due = min(behind, key=lambda pair: pair[0]._fraction_done(pair[1]))[0]
-                # A learner's ranks may learn of the steps of several optimizers in different orders
-                (self._stepping(Phase.STEP, due.algorithm.optimizer) or due)._step_in_join(together)
+                self._step_with_own_ranks(together)
+            self.sync_initial_state()
+            for goals in self.uneven_inputs.join():
+                due = self._furthest_behind(together, goals)
+                # A learner's ranks may learn of the steps of several optimizers in different orders.
+                due = self._stepping(Phase.STEP, due.algorithm.optimizer) or due
+                due._step_in_join(together)
         for other in together:
             other._joined_at = other.algorithm.step
 
-    def _follow_own_ranks(self, together: list[Participant]) -> None:
+    @staticmethod
+    def _furthest_behind(together: list[Participant], goals: Sequence[int]) -> Participant:
+        """Return the participant to step next, given the step that other learners have reached with each of them."""
+        fraction_done = {
+            participant: participant._fraction_done(goal)
+            for participant, goal in zip(together, goals, strict=True)
+            if participant.algorithm.step < goal
+        }
+        return min(fraction_done, key=lambda participant: fraction_done[participant])
+
+    def _step_with_own_ranks(self, together: list[Participant]) -> None:
         """Take the steps of this learner's other ranks until all have joined, and then their optimizer state."""
-        while due := self._stepping(Phase.JOIN):
-            due.agree()
+        while True:
+            due = self._stepping(Phase.JOIN)
+            if due is None:
+                break
+            due.sync_initial_state()
             due._step_in_join(together)
         for other in together:
             replica = other.replica
@@ -223,7 +265,8 @@ class Participant:
         """Return the participant whose step the ranks of this learner take next, if it has several."""
         if not isinstance(self.replica, Replicated):
             return None
-        optimizer = self.replica.gradients.optimizer_of(self.replica.gradients.synchronize(phase, proposed))
+        status = self.replica.gradients.synchronize(phase, proposed)
+        optimizer = self.replica.gradients.optimizer_of(status)
         return next((other for other in open_in[self.job] if other.algorithm.optimizer is optimizer), None)
 
     def _fraction_done(self, goal: int) -> tuple[float, int]:
@@ -232,20 +275,21 @@ class Participant:
         return (taken + 1) / (goal - self._joined_at), taken
 
     def _step_in_join(self, together: list[Participant]) -> None:
+        """Average for one step of the learners that still have batches."""
         self.skips.note_followed_step()
         if self.algorithm.step == self._joined_at:  # it had no batches: the others do this in step()
             self.take_new_parameters()
-        self._follow_weights(self.timing.observe())
+        self._handle_changed_weights(self.timing.observe())
         for other in together:  # another learner may wait for them in another order
             if other.state_sync.is_reached and not other.shares_parameters:
                 other.publish()
         self.average_only()
 
     def discard_gradients(self, is_last: bool = False) -> None:
-        """Call it when no step will use the current gradients.
+        """Note that no step will use the current gradients, which may mean that the script has skipped one.
 
         Args:
-            is_last: The script takes no more steps.
+            is_last: Whether the script takes no more steps.
         """
         if not (self.is_closed or self.is_stepping):
             self.skips.passes.note_discarded()
@@ -264,30 +308,31 @@ class Participant:
             return False
         return bool(algorithm.topology.partners(algorithm.step, algorithm.counterparts.rank))
 
-    def make_up_for_skips(self, **when: bool) -> None:
-        """Average, without an update, once for each step that was skipped here.
+    def make_up_for_skips(self, *, is_in_step: bool = False, is_urgent: bool = False, is_last: bool = False) -> None:
+        """Average, without an update, once for each step that this learner has skipped and others have taken.
 
-        Args:
-            when: See `SkipDetector.find`.
+        The arguments are those of `SkipDetector.find`.
         """
-        if self.is_stepping or not self.skips.is_suspected(when.get("is_in_step", False)):
+        if self.is_stepping:
             return  # inside a step, a closure may discard what it likes
+        if not self.skips.is_suspected(is_in_step):
+            return
         with self.algorithm.learners.inside("step()"):
-            while self.skips.find(**when):
-                # Scripts may call zero_grad() between the next forward pass and its backward pass
+            while self.skips.find(is_in_step=is_in_step, is_urgent=is_urgent, is_last=is_last):
+                # Scripts may call zero_grad() between the next forward pass and its backward pass.
                 with hidden_from_autograd(self.algorithm.exchanged()):
-                    self.follow()
+                    self.sync_with_script()
                     self.average_only()
 
     def uncounted_steps(self) -> int:
-        """Call it when the script reads `steps_taken`. Returns how many of the algorithm's steps that leaves out."""
+        """Return how many of the algorithm's steps `steps_taken` leaves out. Call it whenever the script reads that."""
         if threading.current_thread() is self._thread and not self.is_closed:
             self.skips.is_polled = True
             self.make_up_for_skips(is_urgent=True)
         return self.skips.uncounted
 
     def note_gradients_used(self) -> None:
-        """Call it when the script has taken a step."""
+        """Tell the skip detectors of all optimizers that the script has taken a step with this one."""
         self.skips.end_step()
         for other in open_in[self.job]:
             if other is not self:
@@ -306,7 +351,7 @@ class Participant:
         self.is_stepping = True
         if isinstance(self.algorithm, DPSGD):
             self.algorithm.learners.whereabouts.steps += 1
-        attend(self.job, is_waiting=False)
+        answer_peers(self.job, is_waiting=False)
         run = self.run()
         if run:
             run.begin_step()
@@ -315,28 +360,39 @@ class Participant:
         self.publish()
 
     def average_and_update(self, update: Callable[[], object], has_gradients: bool) -> bool:
-        """Return whether this rank's gradients were used. Without any, SSGD still updates by those of the others."""
+        """Average the weights and update them, in the algorithm's order.
+
+        Args:
+            update: Steps the wrapped optimizer.
+            has_gradients: Whether this rank's gradients are usable. If not, SSGD still updates by those of the others.
+
+        Returns:
+            Whether this rank's gradients were used.
+        """
         algorithm = self.algorithm
-        is_average_first = not self.algorithm.mixes_after_update
+        averages_first = not algorithm.mixes_after_update
 
         def observed_update() -> None:
-            with self.updating(average_follows=not is_average_first):
+            with self.updating(average_follows=not averages_first):
                 update()
 
-        for observer in self.observers if is_average_first else ():
-            observer.before_average()
+        if averages_first:
+            for observer in self.observers:
+                observer.before_average()
         algorithm.update = observed_update
         try:
             with self.skips.watching_partners():
                 algorithm.end_step(has_gradients)
-        except AloneInStep:
+        except AloneInStep:  # the partners will not come to this step
             cast(DPSGD, algorithm).postpone_average(has_gradients)
             algorithm.learners.whereabouts.steps -= 1
-        return algorithm.has_updated if isinstance(algorithm, Decentralized) else has_gradients
+        if isinstance(algorithm, Decentralized):
+            return algorithm.has_updated
+        return has_gradients
 
     @contextmanager
     def updating(self, average_follows: bool) -> Iterator[None]:
-        """The block lets the optimizer update the weights."""
+        """Notify the observers around a block in which the optimizer updates the weights."""
         for observer in self.observers:
             observer.before_update()
         yield
@@ -354,12 +410,13 @@ class Participant:
         run = self.run()
         if run:
             run.end_step()
-        self.is_stepping = self.is_published = False
+        self.is_stepping = False
+        self.is_published = False
         if not self.timing.sees_forward:
             self._publish_early()
 
     def note_new_exchange(self) -> None:
-        """Call it when the algorithm has taken other parameters."""
+        """Reset what depends on the exchanged parameters. Call it when the algorithm has taken other ones."""
         self.skips.passes.note_new_parameters()
         for observer in self.observers:
             observer.note_new_exchange()
@@ -367,22 +424,31 @@ class Participant:
         _note_shared_parameters(self.job)
 
     def of_model(self) -> list[Participant]:
+        """Return the participants of all open optimizers of this model, in the same order on all learners."""
         return of_model(self.algorithm.model, self.job)
 
     def leave(self, together: bool = True) -> None:
-        """Leave the exchange. Collective, unless not `together`: that is for the end of a process without MPI."""
+        """Leave the exchange.
+
+        Args:
+            together: Whether all learners leave, which makes the call collective. False is for the end of a process
+                without MPI.
+        """
         self.is_closed = True
         open_in[self.job].remove(self)
         _note_shared_parameters(self.job)
         self.usage.end()
         self.replica.close()
-        together &= not self.job.has_ended  # by hvd.shutdown() or dist.destroy_process_group()
+        if self.job.has_ended:  # by hvd.shutdown() or dist.destroy_process_group()
+            together = False
+
         with self.algorithm.learners.inside("close()"):
             if together and self.skips.was_ahead():  # nobody would receive the weights of its next step
                 cast(DPSGD, self.algorithm).exchange.postpone()
             self.skips.stop()
-            for observer in self.observers if not self.job.has_ended else ():
-                observer.finish()
+            if not self.job.has_ended:
+                for observer in self.observers:
+                    observer.finish()
             if together:
                 self.algorithm.close()
                 for part in (self.uneven_inputs, self.timing, self.callers, self.skips.reports):
@@ -403,21 +469,25 @@ def of_model(model: nn.Module, job: Group) -> list[Participant]:
     ]
 
 
-def attend(job: Group, is_waiting: bool = True) -> None:
+def answer_peers(job: Group, is_waiting: bool = True) -> None:
     """Answer learners that have no batches, or ask about a step. Each waits in the mailbox of one optimizer."""
     interrupts.deliver()
     for participant in open_in[job]:
-        participant.uneven_inputs.attend(is_waiting)
+        participant.uneven_inputs.answer_peers(is_waiting)
         if is_waiting:
-            participant.skips.attend()
+            participant.skips.answer_peers()
 
 
 def _inspect_script(job: Group) -> Script:
+    """Return how far this process's script has come, for learners that wait for it."""
     collectives = process_groups.collectives_of_all_ranks()
-    participants = open_in[job].copy()
-    skip = max(filter(None, (each.skips.possible_skip() for each in participants)), default=None)
-    left_out = max(filter(None, (each.skips.left_out() for each in participants)), default=None)
-    return Script(collectives, sum(not each.is_awaited() for each in participants), skip, left_out)
+    participants = open_in[job].copy()  # another thread calls this
+    skips = [each.skips.possible_skip() for each in participants]
+    left_out = [each.skips.left_out() for each in participants]
+    spare_steps = sum(not each.is_awaited() for each in participants)
+    latest_skip = max(filter(None, skips), default=None)
+    latest_left_out = max(filter(None, left_out), default=None)
+    return Script(collectives, spare_steps, latest_skip, latest_left_out)
 
 
 def _exchanged(job: Group) -> list[Tensor]:
@@ -425,7 +495,8 @@ def _exchanged(job: Group) -> list[Tensor]:
 
 
 def _steps_begun(model: nn.Module, job: Group) -> list[int]:
-    return [other.algorithm.step + other.is_stepping for other in of_model(model, job)]
+    """Return for each optimizer of the model how many steps it has begun, including a current one."""
+    return [other.algorithm.step + int(other.is_stepping) for other in of_model(model, job)]
 
 
 def _note_shared_parameters(job: Group) -> None:

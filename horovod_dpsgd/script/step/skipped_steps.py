@@ -232,16 +232,16 @@ class SkipDetector:
 
     @contextmanager
     def watching_partners(self) -> Iterator[None]:
-        """While the block waits for partners, `attend` raises AloneInStep if they will not come."""
+        """While the block waits for partners, `answer_peers` raises AloneInStep if they will not come."""
         self._ask_at = time.perf_counter() + LONG_WAIT if self._presumed else None
         try:
             yield
         finally:
             self._ask_at = None
 
-    def attend(self) -> None:
+    def answer_peers(self) -> None:
         """Call it while this learner waits for others."""
-        self.reports.attend()
+        self.reports.answer_peers()
         if self._ask_at is not None:
             question = self._question(self.reports.steps - 1)
             if False in self.reports.answers(question).values():

@@ -131,10 +131,10 @@ class StepReports:
         with self.lock:
             if is_fresh:
                 self._mailbox.refresh()
-            self.attend()
+            self.answer_peers()
             return {k: self._reports[k].answer(question) if k in self._reports else None for k in self._others}
 
-    def attend(self) -> None:
+    def answer_peers(self) -> None:
         """Read all messages, and send a report if it answers a question that the last one has left open."""
         with self.lock:
             if self._stopped.is_set() or self._learners.group.has_ended:
@@ -160,15 +160,15 @@ class StepReports:
 
     def _serve(self) -> None:
         while not self._stopped.wait(READ_EVERY):
-            self.attend()
+            self.answer_peers()
             if not self._learners.group.has_ended:
-                self._learners.whereabouts.attend()
+                self._learners.whereabouts.answer_peers()
 
     def stop(self) -> None:
         """Send a last report, which answers later questions, and end the thread."""
         with self.lock:
             if self._others and not self._learners.group.has_ended:
-                self.attend()
+                self.answer_peers()
                 self._announce()
             self._stopped.set()
         if self._others:

@@ -33,7 +33,7 @@ class UnevenInputs:
         self._announced: dict[int, list[int]] = {}  # the steps that others have begun, by rank
         self._early: list[tuple[int, tuple[bool, list[int]]]] = []  # messages of learners that have joined again
 
-    def attend(self, is_waiting: bool = True) -> None:
+    def answer_peers(self, is_waiting: bool = True) -> None:
         """Announce new steps to learners that have joined. Call it in each step, and while waiting for others."""
         if is_waiting or time.perf_counter() >= self._next_read:
             self._read()

@@ -61,7 +61,9 @@ class ElasticCoordinator(Coordinator):
         recipe = self.recipe
         task = self.task
         model = state.model
-        learners.fixed_group.patient().by_first(lambda: run_folder.write_start(state.folder, recipe, task, model))
+        learners.fixed_group.without_timeout().by_first(
+            lambda: run_folder.write_start(state.folder, recipe, task, model)
+        )
         self.optimizer = DecentralizedOptimizer(
             make_optimizer(recipe, model),
             model,
@@ -99,7 +101,7 @@ class ElasticCoordinator(Coordinator):
         with suppress(_NoFinalCheckpoint), checkpointing:
             state.step = self._logged = self.optimizer.steps_taken
             self._attendance.begin(state.step)
-            ranks = self.learners.fixed_group.patient()
+            ranks = self.learners.fixed_group.without_timeout()
             ranks.by_first(lambda: run_folder.write_recipe(state.folder, recipe, self.task))
             if not state.is_at_end:
                 # The final evaluation of a shorter run came after its checkpoint

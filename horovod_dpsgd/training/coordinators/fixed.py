@@ -140,7 +140,7 @@ class FixedCoordinator(Coordinator):
         learners = self.learners
         state.best.wait()  # a run that resumes from here does not repeat the evaluation
         saved = {"algorithm": self.algorithm.state_dict(), **state.state_dict()}
-        base = learners.patient().by_first(partial(model_folder.base_weights, state.folder, state.model))
+        base = learners.without_timeout().by_first(partial(model_folder.base_weights, state.folder, state.model))
         frozen_base.leave_out(saved["algorithm"], base, state.folder if self._writes_base else None)
         self._writes_base = False
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
@@ -160,7 +160,9 @@ class FixedCoordinator(Coordinator):
             self.resume_remark = f", from the mean of {manifest.learners} learners"
         else:
             saved = checkpoint.load(manifest, learners)
-        learners.patient().all_or_none(partial(frozen_base.restore, saved["algorithm"], state.model), "resuming")
+        learners.without_timeout().all_or_none(
+            partial(frozen_base.restore, saved["algorithm"], state.model), "resuming"
+        )
         state.load_state_dict(upgrade.run_state(saved))
         self.algorithm.load_state_dict(saved["algorithm"])
         state.step = manifest.step

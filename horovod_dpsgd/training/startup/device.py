@@ -26,7 +26,7 @@ def select(wanted: str, learners: Learners, trial: Callable[[], str | None], may
         trial: For "auto", returns why the GPUs cannot be used, as `failure_of` does.
         may_share: Whether "auto" lets several ranks use one GPU.
     """
-    ranks = learners.fixed_group.patient()
+    ranks = learners.fixed_group.without_timeout()
     if wanted != "auto":
         hardware.use_device(learners, wanted)
         return cast(Device, wanted)
@@ -54,7 +54,7 @@ def failure_of(work: Callable[[], object], learners: Learners) -> str | None:
             return f"a trial on {learners.hosts[learners.rank]} has failed ({type(error).__name__}: {reason})"
         return None
 
-    ranks = learners.fixed_group.patient()
+    ranks = learners.fixed_group.without_timeout()
     failure = ranks.all_or_none(attempt, "trying the GPU")
     gc.collect()
     torch.cuda.empty_cache()
@@ -82,7 +82,7 @@ def choose(recipe: Recipe, learners: Learners, make_task: Callable[[Recipe], Tas
 
 def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
     """Set the least `accumulate` with which a step fits every rank's GPU, or return why there is none. Collective."""
-    ranks = learners.fixed_group.patient()
+    ranks = learners.fixed_group.without_timeout()
     needed = []
     kernels.configure(recipe.fast_kernels)
     failure = failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners)
@@ -107,7 +107,7 @@ def describe(device: str) -> str:
 
 def _lack_of_gpus(learners: Learners) -> str | None:
     """Return which host has fewer GPUs than ranks, if any. Collective."""
-    ranks = learners.fixed_group.patient()
+    ranks = learners.fixed_group.without_timeout()
     # A scheduler may show each rank only its own GPU, so count the different ones that the ranks would take
     taken: dict[str, list[str | None]] = {}
     others = range(ranks.local_size, learners.local_size)  # the other elastic learners of this host

@@ -26,7 +26,7 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
     seed_everything(recipe.seed)
     model = ranks.all_or_none(explaining_broken_imports()(task.make_model), "making the model")
     if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
-        ranks.patient().by_first(partial(_load_earlier_run, model, task, recipe.init_from))
+        ranks.without_timeout().by_first(partial(_load_earlier_run, model, task, recipe.init_from))
     model.to(recipe.device)
     if recipe.freeze_batch_norm is True:
         batch_norm.freeze(model)

@@ -37,7 +37,7 @@ def prepare(
 
     An elastic learner prepares by itself, since the others may be training already. It loads its state when it joins.
     """
-    ranks = learners.fixed_group.patient()
+    ranks = learners.fixed_group.without_timeout()
     leader = learners.leader if isinstance(learners, ElasticLearners) else None
     job = leader.options.job if leader else ""
     if not leader:
@@ -81,7 +81,7 @@ def _newest_checkpoint(folder: Path, ranks: Learners, may_average: bool) -> chec
 
 def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: Path) -> Task:
     """Return the task, which continues the stored run if there is one, and fit the recipe's batch to it. Collective."""
-    ranks = learners.fixed_group.patient()
+    ranks = learners.fixed_group.without_timeout()
     # Any elastic learner may have to download or cache the data, or be writing to the folder, so they take turns
     takes_turns = isinstance(learners, ElasticLearners) and ranks.rank == 0
     with run_folder.writing(folder, f"data-{ranks.group.host}") if takes_turns else nullcontext():
@@ -171,7 +171,7 @@ def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
     One learner of each node may fetch data, then the others read.
     """
     make = explaining_broken_imports()(make)
-    prepare = partial(learners.patient().all_or_none, what="preparing the data")  # fetching may take long
+    prepare = partial(learners.without_timeout().all_or_none, what="preparing the data")  # fetching may take long
     fetched = prepare(lambda: make(recipe, True) if learners.local_rank == 0 else None)
     task = prepare(lambda: make(recipe, False) if fetched is None else fetched)
     assert isinstance(task, Task)

@@ -108,7 +108,7 @@ def save(
         is_temporary: Whether this one is temporary (see `retention`).
         data: The fingerprint of the data set.
     """
-    learners = learners.patient()
+    learners = learners.without_timeout()
     final = folder_of(folder, step)
     partial = folder / f".{final.name}.partial"
     if learners.rank == 0:
@@ -154,7 +154,7 @@ def newest(folder: Path, say: Callable[[str], None], learners: Learners | None =
     rank, size = (learners.rank, learners.size) if learners else (0, 1)
     candidates = folders(folder) if rank == 0 else []
     if learners:
-        learners = learners.patient()
+        learners = learners.without_timeout()
         candidates = learners.broadcast(candidates)
 
     def check(candidate: Path) -> tuple[Manifest | None, str | None]:
@@ -182,7 +182,7 @@ def load(manifest: Manifest, learners: Learners) -> dict[str, Any]:
 
     Raises DataError, on all learners, if `read` does on one.
     """
-    state = learners.patient().all_or_none(partial(read, manifest, learners.rank), "reading a checkpoint")
+    state = learners.without_timeout().all_or_none(partial(read, manifest, learners.rank), "reading a checkpoint")
     _set_random_state(state.pop("random"))
     return state
 
@@ -195,10 +195,10 @@ def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
     `read` does on one.
     """
     ranks = range(learners.rank, manifest.learners, learners.size)
-    patient = learners.patient()
+    readers = learners.without_timeout()
     states = ({key: part for key, part in read(manifest, rank).items() if key != "random"} for rank in ranks)
-    means, counts = patient.all_or_none(partial(_means, states), "reading a checkpoint")
-    return _nested(_mean_of_means(means, counts, patient))
+    means, counts = readers.all_or_none(partial(_means, states), "reading a checkpoint")
+    return _nested(_mean_of_means(means, counts, readers))
 
 
 def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:

@@ -36,7 +36,7 @@ class OneLearner:
 
     rank, size = 0, 1
 
-    def patient(self):
+    def without_timeout(self):
         return self
 
     def barrier(self, what: str = "") -> None: ...

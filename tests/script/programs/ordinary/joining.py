@@ -97,13 +97,13 @@ def check_a_learner_may_join_again_while_another_still_averages() -> None:
         nonlocal steps
         steps += 1
         for _ in range(50 * (learners.rank == 1)):
-            joining.attend()
+            joining.answer_peers()
             time.sleep(0.005)
 
     for epoch in range(2):
         if learners.rank == epoch:  # the only one with a batch
             steps += 1
-            joining.attend()
+            joining.answer_peers()
         for _ in joining.join():
             average()
     assert steps == 2

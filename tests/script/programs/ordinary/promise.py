@@ -124,7 +124,7 @@ def check_an_optimizer_that_pulls_to_its_state_is_refused() -> None:
 def check_a_refusal_reaches_all_learners() -> None:
     joining = Joining(learners, list)
     with pytest.raises(ValueError, match="the reason"):
-        joining.refuse("the reason") if learners.rank == 1 else learners.wait_for(joining.attend, str)
+        joining.refuse("the reason") if learners.rank == 1 else learners.wait_for(joining.answer_peers, str)
     joining.close()
 
 
