@@ -147,7 +147,12 @@ def speech_commands(folder: Path) -> dict[str, list[RecordedUtterance]]:
     for audio in sorted(below(folder, "**/*_nohash_*.wav")):
         name = f"{audio.parent.name}/{audio.name}"
         word = audio.parent.name
-        part = "test" if name in testing else "valid" if name in heldout else "train"
+        if name in testing:
+            part = "test"
+        elif name in heldout:
+            part = "valid"
+        else:
+            part = "train"
         parts[part].append(RecordedUtterance(name, audio.name.partition("_nohash_")[0], (word.lower(),), audio))
     return parts
 
