@@ -178,7 +178,7 @@ class ImageTask(Task):
     def _load_files(self, data_set: DataSet, may_fetch: bool) -> None:
         """Find the data set and open it. A resumed run gets the images of its data record."""
         record = DataRecord.load(self.recipe.stored_run)
-        search = recorded.Search(self.options, self.recipe.legacy, record)
+        search = recorded.Search(self.options, self.recipe.legacy, record, self.recipe.stored_run)
         files = data_set.find(self.recipe.data_dir, may_fetch, search)
         if not record:
             self._unrecorded = files

@@ -76,7 +76,7 @@ class ImageClassifier(TrainedModel):
             return is_likely
         if self.record and self.record.heldout.split != "train" and not is_likely:
             return False  # a copy has a held-out split of its own
-        search = recorded.Search(self._layout_options(), self.recipe.legacy, self.record)
+        search = recorded.Search(self._layout_options(), self.recipe.legacy, self.record, self.run)
         try:
             _, train, heldout, *_ = data_set_of(self.recipe).find(data_dir, False, search)
         except DataError:  # other data need no training split
@@ -132,7 +132,7 @@ class ImageClassifier(TrainedModel):
                 options = self._layout_options()
             data = recorded.folder_of(data)
             with suppress(layouts.MissingSplit):
-                return layouts.read_split(data, name, self._classes, options, self.recipe.legacy)
+                return layouts.read_split(data, name, self._classes, options, self.recipe.legacy, self.run)
         # The run's choice of tables is of its own splits. The names of columns may hold for others too
         return layouts.read_split(data, name, self._classes, self._layout_options(manifests=None))
 

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from benchmarks.common import interim
 from benchmarks.common.loading.data_record import DataRecord, Part
+from benchmarks.common.loading.rules import Rules
 from benchmarks.common.wording import abridged
 from benchmarks.nlp import unigram
 from benchmarks.nlp.encoder_task import EncoderTask
@@ -62,10 +63,10 @@ class LabelledTask(EncoderTask):
         """Return the training texts, the held-out texts and the class names. A resumed run keeps those it recorded."""
         options = self.options
         record = self.data_record
-        is_legacy = "unrecorded_splits" in self.recipe.legacy
+        rules = Rules.of(self.recipe.legacy)
         columns = (options.text_column, options.label_column)
-        reader = labelled.Reader(columns, self.say, options.missing_labels, uses_schemas=not is_legacy)
-        self.files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader, is_legacy)
+        reader = labelled.Reader(columns, self.say, options.missing_labels, uses_schemas=not rules.takes_anything)
+        self.files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader, rules)
         if record:
             return self._recorded_samples(record, reader, data)
         return labelled.load(self.files, reader, options.group_column)

@@ -15,12 +15,13 @@ from torch.nn import functional as F
 
 from benchmarks.common import interim
 from benchmarks.common.loading.data_record import DataRecord, digest
+from benchmarks.common.loading.rules import Rules
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.common.own_network import load_code
 from benchmarks.nlp import exporting, models, unigram
 from benchmarks.nlp.loading import corpora, dialogues, layouts, token_files
 from benchmarks.nlp.loading.split_files import SplitFiles
-from benchmarks.nlp.loading.texts import Text, WholeText
+from benchmarks.nlp.loading.texts import Text, as_tokenized
 from benchmarks.nlp.loading.token_files import Tokens
 from benchmarks.nlp.loading.tokenizing import (
     ExistingTokenizer,
@@ -140,15 +141,15 @@ class LanguageTask(Task):
             train, heldout, title = self._synthetic_tokens()
         else:
             train, heldout, title = self._load_tokens(may_fetch)
-        heldout_part = f"the {self.options.heldout} part"
+        heldout_part = f"the {self.files.split if self.files else self.options.heldout} part"
         if heldout is None:
             train, heldout, heldout_part = self._split_off_heldout(train)
 
         self.classes = train.vocabulary
         self.tokens_per_sample = self.options.block_size
-        self.tokens_per_word = heldout.per_word
         self.train = self._samples(train, title)
         self.heldout = self._samples(heldout, f"{title}, {heldout_part}")
+        self.tokens_per_word = heldout.per_word
         self.samples = SYNTHETIC_BLOCKS if self.recipe.synthetic else len(self.train)
         self._choose_evaluated()
         self.entropy = unigram.entropy(train.counts)
@@ -210,7 +211,7 @@ class LanguageTask(Task):
             columns=self.options.columns(),
             tokenizing=existing,
             record=self.data_record,
-            usual_names_only="unrecorded_splits" in recipe.legacy,
+            rules=Rules.of(recipe.legacy),
         )
         self.files = texts.files
         if isinstance(texts.train, dialogues.Dialogues):
@@ -222,7 +223,7 @@ class LanguageTask(Task):
         self.largest_token = _largest_token(train)
         heldout = None
         if texts.heldout:
-            heldout = self._tokenize(texts.heldout, self.options.heldout, self.tokenizing, may_fetch)
+            heldout = self._tokenize(texts.heldout, texts.files.split, self.tokenizing, may_fetch)
             self.largest_token = max(self.largest_token, _largest_token(heldout))
 
         if heldout and train.tokenizer != heldout.tokenizer:
@@ -243,9 +244,9 @@ class LanguageTask(Task):
 
     def _as_tokenized(self, text: Text) -> Text:
         """Return the text in the units that the tokenizer gets: lines, conversations, or whole files."""
-        if self.by_lines or self.records:
+        if self.records:
             return text
-        return WholeText(text.paths, text.reader, columns=text.columns)
+        return as_tokenized(text, self.recipe.data_version, self.recipe.legacy)
 
     def _trained_tokenizer(self, text: Text, may_fetch: bool) -> TrainedTokenizer:
         model_type = None

@@ -14,7 +14,7 @@ from released.jobs import END, SAMPLES, SAVED, launch, train
 pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Python 3.14 will, by default, filter")]
 
 ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(SAMPLES.glob("*.tar.xz"))}
-# The runs of these releases take the same steps of the upgrade as those of another one
+# Faster tests take the same steps of the upgrade as the runs of these releases
 ONLY_IN_SOAK = ("0.1.0-72ab", "0.1.0-e922", "0.1.0-222a", "0.2.0", "0.3.0", "0.4.0")
 ROUNDING = 1e-4  # of a loss, on another processor
 
@@ -42,9 +42,7 @@ def test_optimizer_states_resume(tmp_path):
 
 
 @pytest.mark.parametrize(("release", "name"), list(stored_runs()))
-def test_a_run_resumes(request, tmp_path, release, name):
-    if (release, name) == ("0.1.0-72abb68a", "nlp-text"):
-        request.applymarker(pytest.mark.xfail(reason="only that release dropped the indentation of lines", strict=True))
+def test_a_run_resumes(tmp_path, release, name):
     shutil.unpack_archive(ARCHIVES[release], folder := tmp_path / "sample")
     result, metrics = folder / name / "result.json", folder / name / "metrics.jsonl"
     then, first_line = read(result), json.loads(metrics.read_text().splitlines()[0])

@@ -22,7 +22,8 @@ from benchmarks.common.loading import splits
 from benchmarks.common.loading.columns import FILE_NAMES, SPLIT_NAMES, Columns
 from benchmarks.common.loading.listing import Listing, subfolders
 from benchmarks.common.loading.manifests import Manifests
-from benchmarks.common.wording import abridged
+from benchmarks.common.loading.rules import CURRENT, Rules
+from benchmarks.common.wording import abridged, not_read
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import say
 
@@ -39,11 +40,12 @@ COLUMNS = {
     "duration": ("duration",),
     "end": ("end end_time",),
 }
+CHOICE = "to use a table or a folder, pass it as --train or --heldout"
 Chosen = Mapping[str, str | None]
 
 
 def find(
-    train: Path, heldout: Path | None, fraction: float | None, columns: Chosen | None = None
+    train: Path, heldout: Path | None, fraction: float | None, columns: Chosen | None = None, rules: Rules = CURRENT
 ) -> dict[str, list[RecordedUtterance]]:
     """Return the utterances of the parts "train", "heldout" and maybe "test". Raises DataError for unusable data.
 
@@ -52,13 +54,14 @@ def find(
 
     Args:
         columns: The columns of manifests, by their roles in `COLUMNS`.
+        rules: Those by which manifests are found.
     """
     if heldout and fraction:
         raise DataError("--heldout and --heldout-fraction exclude each other")
-    corpus = _Corpus(train, columns, whole=bool(heldout or fraction))
+    corpus = _Corpus(train, columns, rules, whole=bool(heldout or fraction))
     training = corpus.first_of(["train"])
     if heldout:
-        held = _Corpus(heldout, columns, whole=True).first_of(splits.HELD_OUT)
+        held = _Corpus(heldout, columns, rules, whole=True).first_of(splits.HELD_OUT)
         if held[0].split not in splits.HELD_OUT:
             held = [replace(spoken, split=split_of_heldout(heldout)) for spoken in held]
     else:
@@ -95,7 +98,7 @@ class _Corpus:
         whole: Read all of LibriSpeech or Speech Commands, as if it had no splits.
     """
 
-    def __init__(self, data: Path, columns: Chosen | None, whole: bool = False) -> None:
+    def __init__(self, data: Path, columns: Chosen | None, rules: Rules, whole: bool = False) -> None:
         if not data.exists():
             raise DataError(f"{data} is not a folder or a manifest")
         self.data = data
@@ -112,7 +115,7 @@ class _Corpus:
             listing = Listing(self.root, (*AUDIO, *OTHER_AUDIO))
             given = [data] if data.is_file() else None
             named = Columns(COLUMNS, "text", "--{}-column NAME", columns or {})
-            self.manifests = Manifests(listing, named, given, "pass one of them in place of the folder")
+            self.manifests = Manifests(listing, named, given, CHOICE, rules=rules)
             for line in self.manifests.remarks:
                 say(line)
 
@@ -129,7 +132,10 @@ class _Corpus:
         folder = splits.folder_of(name, self.folders)
         found = _without_manifest(folder) if folder else []
         if folder and not found and name != "train":
-            say(f"{folder} has no transcripts: it is left for prediction")
+            say(not_read(f"{folder}, which has no transcripts and is left for prediction", CHOICE))
+        others = [path for path in self.folders if splits.named_in(path.name) == name and path != folder]
+        if others:
+            say(not_read(abridged(others), CHOICE))
         return found
 
     def first_of(self, names: Sequence[str]) -> list[RecordedUtterance]:
@@ -144,7 +150,10 @@ class _Corpus:
         for problem in self.manifests.problems[:3] if self.manifests else ():
             if not found:
                 raise DataError(problem)
-            say(f"not read: {problem}")
+            say(not_read(problem, CHOICE))
+        unknown = sorted(named - {*splits.SPELLINGS})
+        if found and unknown and len(named) > 1:
+            say(not_read(f"the splits {abridged(unknown)}", "--split-column '' reads all rows"))
         if not found and (others or self.has_lists):
             problem = f"{self.data} has no {names[0]} split with transcripts"
             raise DataError(f"{problem}: pass the folder or manifest of another ({abridged(others)})")

@@ -11,13 +11,19 @@ from typing import NamedTuple
 
 from benchmarks.common.loading import delimited, tables
 from benchmarks.common.loading.listing import Listing
+from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.unpacking import MAX_NAME
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
 
 FILE_NAMES = "file_name file path file_path file_names file_paths fname"
 SPLIT_NAMES = ("split", "set subset partition")
-PREDICTED = ("file class probability", "text input class probability", "file phones", "input prompt text finish_reason")
+PREDICTED = (  # the columns that `predict` writes. Further classes, and the columns of its input, may follow
+    ["file", "class", "probability"],
+    ["text", "input", "class", "probability"],
+    ["file", "phones"],
+    ["input", "prompt", "text", "finish_reason"],
+)
 SIMILAR = 0.5  # share of equal characters above which two texts are spellings of one
 
 
@@ -107,18 +113,22 @@ class Columns(NamedTuple):
         return {role: names[0] for role, names in found.items() if names}
 
 
-def are_predictions(header: Sequence[str]) -> bool:
-    """Return whether a table with these columns was written by `predict`."""
-    return any(set(names.split()) <= set(header) for names in PREDICTED)
+def are_predictions(header: Sequence[str], rules: Rules = CURRENT) -> bool:
+    """Return whether these columns have the form in which `predict` writes its output."""
+    if rules.suspects_columns:
+        return any(set(names) <= set(header) for names in PREDICTED)
+    return any(list(header[: len(names)]) == names for names in PREDICTED)
 
 
-def holds_predictions(path: Path) -> bool:
+def holds_predictions(path: Path, rules: Rules = CURRENT) -> bool:
     """Like `are_predictions`, for any file. Only its beginning is read, since a corpus may have thousands."""
     if path.suffix.lower() not in (".csv", ".json", ".jsonl") or not os.access(path, os.R_OK):
         return False
     with path.open(encoding="utf-8", errors="replace") as file:
         first = file.read(2**18).removeprefix("[\n").partition("\n")[0]
-    return are_predictions(first.split(",") if path.suffix.lower() == ".csv" else re.findall(r'"(\w+)": ', first))
+    if path.suffix.lower() == ".csv":
+        return are_predictions(first.split(","), rules)
+    return are_predictions(re.findall(r'"(\w+)": ', first), rules)
 
 
 def _name_files(cells: Sequence[str], table: Path, listing: Listing) -> bool:

@@ -74,8 +74,8 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
     return tuple(sorted(names, key=int) if all(name.removeprefix("-").isdecimal() for name in names) else names)
 
 
-def class_warnings(counts: Counter[str]) -> Iterator[str]:
-    """Yield a warning for each reason to suspect that some of these classes are not meant as classes."""
+def doubts(counts: Counter[str]) -> Iterator[str]:
+    """Yield a line for each reason to suspect that some of these classes are not meant as classes."""
     names = sorted(counts, key=str.casefold)
     largest = max(counts.values())
     words = [name for name in names if not NUMBER.fullmatch(name)]
@@ -94,7 +94,7 @@ def class_warnings(counts: Counter[str]) -> Iterator[str]:
     }
     for reason, some in suspects.items():
         if some:
-            yield f"warning: these classes {reason}: {abridged([f'{name} ({counts[name]:,})' for name in some])}"
+            yield f"these classes {reason}: {abridged([f'{name} ({counts[name]:,})' for name in some])}"
 
 
 def _are_scores(names: list[str]) -> bool:

@@ -45,9 +45,13 @@ class Listing:
                 self.lists.append(folder + name)
         self._splits = set(map(splits.of_folder, self.counts))
 
+    def prefix(self, folder: Path) -> str:
+        """Return how the paths below a folder begin."""
+        return "".join(f"{name}/" for name in folder.relative_to(self.root).parts)
+
     def sizes(self, parent: Path) -> Counter[str]:
         """Return the number of files below each folder in `parent` that has any, and as "" those in `parent` itself."""
-        prefix = "".join(f"{name}/" for name in parent.relative_to(self.root).parts)
+        prefix = self.prefix(parent)
         sizes = Counter[str]()
         for folder, count in self.counts.items():
             if folder.startswith(prefix):

@@ -4,7 +4,7 @@ import os
 import re
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
@@ -12,15 +12,18 @@ from typing import NamedTuple
 from benchmarks.common.loading import side_files, splits, tables, unpacking
 from benchmarks.common.loading.columns import Columns, are_predictions
 from benchmarks.common.loading.listing import Listing, split_of
+from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import as_text
-from benchmarks.common.wording import abridged
+from benchmarks.common.wording import abridged, not_read
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import bar
 
 USUAL = re.compile(r"metadata|manifest|labels|annotations|^validated\.|\.(parquet|arrow)$", re.IGNORECASE)
-# Kaggle's template has made-up labels, and `datasets` leaves copies of its rows
-NOT_DATA = re.compile(r"submission|prediction|^cache-.*\.arrow$", re.IGNORECASE)
+SUBMISSION = re.compile("submission|prediction", re.IGNORECASE)  # Kaggle's template has made-up labels
+CACHE = re.compile(r"cache-.*\.arrow", re.IGNORECASE)  # `datasets` leaves copies of its rows
 BITS = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True}  # in one-hot columns
+
+Headers = dict[str, list[str]]  # the names of the columns, by the relative path of the table
 
 
 class Table(NamedTuple):
@@ -59,13 +62,25 @@ class Rows(NamedTuple):
 
 
 class Manifests:
-    """The manifests of a data set: the `given` ones, or else those in the listing.
+    """Finds the manifests of a data set, and reads their rows.
 
-    tables: those that are used; problems: why others cannot be, though they look like manifests; remarks: lines for the
-    user. Raises DataError if several could hold the same split; `choice` then says how to select one.
+    Args:
+        listing: The files of the data set.
+        columns: Those that a manifest needs.
+        given: The tables that the user has named, or None to search the listing.
+        choice: How the user selects a table, for messages.
+        are_optional: Whether the data have labels without tables. A faulty table is then no error, and `keep_usable`
+            must be called.
+        rules: Those of the run.
 
-    are_optional: the data have labels without tables. A faulty one is then no error, and `keep_usable` must be called.
-    by_header_only: a search takes every table whose header has the columns, and no other (for `Recipe.legacy`).
+    Attributes:
+        tables: Those that are used.
+        predictions: Those that are skipped as the output of `predict`.
+        problems: Why others cannot be used, though they look like manifests.
+        remarks: Warnings for the user.
+
+    Raises:
+        DataError: If several tables could hold the same split.
     """
 
     def __init__(
@@ -75,20 +90,23 @@ class Manifests:
         given: Sequence[Path] | None,
         choice: str,
         are_optional: bool = False,
-        by_header_only: bool = False,
+        rules: Rules = CURRENT,
     ) -> None:
         self.listing = listing
         self.columns = columns
         self.choice = choice
         self.are_optional = are_optional
-        self.by_header_only = by_header_only
+        self.rules = rules
+        self.predictions: list[str] = []
         self.problems: list[str] = []
         self.remarks: list[str] = []
         self._read: dict[Path, dict[str, Rows]] = {}
         if given is not None:
             self.tables = [self._table(path) for path in given]
+        elif are_optional:
+            self.tables = self._search()
         else:
-            self.tables = self._search() if are_optional else self._one_for_each_split(self._search())
+            self.tables = self._one_for_each_split(self._search())
         if not self.tables and any(columns.chosen.values()):
             raise DataError(next(iter(self.problems), f"a column was named, but {listing.root} has no table with it"))
         self.remarks += tables.missing_shards([table.path for table in self.tables])
@@ -122,48 +140,78 @@ class Manifests:
         return names if len(names) > 1 and 2 * labelled > len(bits) else ()
 
     def _search(self) -> list[Table]:
-        """Return the manifests. Results, and tables without a label column, only count if there is nothing better."""
-        paths = sorted(self.listing.tables + ([] if self.by_header_only else self.listing.lists))
-        headers = dict(self._headers(paths))
-        results = (
-            [] if self.by_header_only else [path for path in headers if side_files.holds_results(path, headers[path])]
-        )
-        if self.are_optional:  # then a column of predictions outweighs a documented name
-            results = [path for path in headers if path in results or side_files.has_predictions(headers[path])]
-        found = list(self._manifests({path: header for path, header in headers.items() if path not in results}))
+        """Return the manifests. Tables that may be results only count if there is nothing better."""
+        if self.rules.takes_anything:
+            return list(self._manifests(dict(self._headers(self.listing.tables))))
+        likely, doubtful, results = self._by_likelihood(self._headers(self.listing.tables + self.listing.lists))
+        found = list(self._manifests(likely))
+        covered = {table.split or "train" for table in found}
+        rivals = [name for name in doubtful if (self._split(self.listing.root / name) or "train") in covered]
+        for name in rivals:
+            results[name] = doubtful.pop(name)
+        found += self._manifests(doubtful)
         if not (found or self.problems or self.are_optional):
-            found = list(self._manifests({path: headers[path] for path in results}))
+            found = list(self._manifests(results))
         elif results:
-            self.remarks.append(f"not read, as they seem to hold results: {abridged(results)}; {self.choice}")
+            self.remarks.append(not_read(f"{abridged(list(results))}, which may hold results", self.choice))
+        if self.predictions:
+            self.remarks.append(not_read(f"{abridged(self.predictions)}, which predict wrote", self.choice))
         return found
+
+    def _by_likelihood(self, headers: Iterable[tuple[str, list[str]]]) -> tuple[Headers, Headers, Headers]:
+        """Sort the tables into three groups, and the output of `predict` into `predictions`.
+
+        Returns:
+            The likely manifests, those that give way to another table of their split, and those that give way to any.
+        """
+        likely: Headers = {}
+        doubtful: Headers = {}
+        results: Headers = {}
+        for name, header in headers:
+            is_of_predict = are_predictions(header, self.rules)
+            may_give_way = not side_files.is_documented(name) or (self.rules.suspects_columns and self.are_optional)
+            is_doubtful = may_give_way and (is_of_predict or side_files.has_result_column(header))
+            if is_of_predict and not self._has_true_targets(header):
+                self.predictions.append(name)
+            elif side_files.is_named_as_results(name) or (is_doubtful and self.rules.suspects_columns):
+                results[name] = header
+            elif is_doubtful:
+                doubtful[name] = header
+            else:
+                likely[name] = header
+        return likely, doubtful, results
+
+    def _has_true_targets(self, header: Sequence[str]) -> bool:
+        """Return whether what is to be learned is in a column that `predict` does not write, such as a transcript."""
+        targets = self.columns.candidates(self.columns.target, header)
+        return bool(targets) and "class" not in targets and not self.rules.suspects_columns
 
     def _headers(self, paths: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
         """Yield the tables that may be manifests, with the names of their columns."""
-        for relative in paths:
+        for relative in sorted(paths):
             name = os.path.basename(relative)
             is_usual = has_usual_name(name)
-            if NOT_DATA.search(name) or (relative.count("/") > 1 and not is_usual):
+            if CACHE.fullmatch(name) or (relative.count("/") > 1 and not is_usual):
                 continue
             path = self.listing.root / relative
+            if SUBMISSION.search(name):
+                self.remarks.append(not_read(f"{path}, which is named like predictions", self.choice))
+                continue
             may_hold_anything = path.suffix.lower() in (".json", ".txt")
             if may_hold_anything and any(path.with_suffix(end).exists() for end in self.listing.suffixes):
                 continue  # notes on a single file
             try:
                 header = self.columns.header(path)
             except DataError as error:
-                is_needed = is_usual and not self.are_optional and not side_files.holds_results(relative, [])
+                is_needed = is_usual and not self.are_optional and not side_files.is_named_as_results(relative)
                 if is_needed and tables.reader_of(path) and not may_hold_anything:  # a damaged train.csv ends the run
                     raise
                 if not may_hold_anything or (is_usual and path.suffix == ".json"):
                     self.problems.append(str(error))
                 continue
-            # A run that takes every table may have been trained on predictions, if folders could not label its samples
-            if are_predictions(header) and not (self.by_header_only and (is_usual or len(self.listing.counts) < 2)):
-                self.remarks.append(f"not read: {path}, which holds predictions")
-            else:
-                yield relative, header
+            yield relative, header
 
-    def _manifests(self, headers: dict[str, list[str]]) -> Iterator[Table]:
+    def _manifests(self, headers: Headers) -> Iterator[Table]:
         """Yield the tables that have the columns, and then, for the other splits, those whose cells show them."""
         covered = set[str]()
         lacking = {}
@@ -177,7 +225,7 @@ class Manifests:
                 names_a_file = any(cell.strip().lower().endswith(self.listing.suffixes) for cell in header)
                 is_list = path.suffix == ".txt" or (names_a_file and self.columns.target == "label")
                 is_likely = has_usual_name(path.name) or self.columns.candidates("file", header)
-                if is_likely or (is_list and not self.by_header_only):
+                if is_likely or (is_list and not self.rules.takes_anything):
                     lacking[path] = str(error)
             except DataError as error:
                 if not self.are_optional:
@@ -188,16 +236,18 @@ class Manifests:
                     covered.add(table.split)
                     yield table
         for path, problem in lacking.items():
-            if not (self.by_header_only or self.are_optional or covered & {self._split(path), ""}):
+            if not (self.rules.takes_anything or self.are_optional or covered & {self._split(path), ""}):
                 try:
                     yield self._table(path)
                     continue
                 except DataError as error:
                     problem = str(error)
             if path.suffix == ".txt":
-                self.remarks.append(f"not read: {problem}")
+                self.remarks.append(not_read(problem, self.choice))
             elif self._split(path) == "test":
-                self.remarks.append(f"{path} has no {self.columns.target}s: it is left for prediction")
+                option = self.columns.option.format(self.columns.target)
+                what = f"{path}, which has no {self.columns.target}s and is left for prediction"
+                self.remarks.append(not_read(what, f"if it has some, name their column with {option}"))
             else:
                 self.problems.append(problem)
 
@@ -239,7 +289,7 @@ class Manifests:
                 raise DataError(f"several tables could hold the {split or 'train'} split ({listed}): {self.choice}")
         chosen = [table for some in by_split.values() for table in some]
         if unread := [table.path for table in unsplit + valid if table not in chosen]:
-            self.remarks.append(f"not read: {abridged(unread)}; {self.choice}")
+            self.remarks.append(not_read(abridged(unread), self.choice))
         return chosen
 
     def rows(self, split: str) -> list[Rows]:

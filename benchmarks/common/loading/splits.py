@@ -12,13 +12,16 @@ import numpy as np
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
 
+# The names of the validation split, in the order in which they are chosen
+FIRST_CHOICE = ("val", "valid", "validation")
+SECOND_CHOICE = ("dev", "eval")
+LAST_CHOICE = ("heldout", "holdout")
 SPELLINGS = {
     "train": ("train", "training"),
-    "valid": ("val", "valid", "validation", "dev", "eval", "heldout", "holdout"),
+    "valid": (*FIRST_CHOICE, *SECOND_CHOICE, *LAST_CHOICE),
     "test": ("test", "testing"),
 }
 SPLITS = {spelling: split for split, spellings in SPELLINGS.items() for spelling in spellings}
-FIRST_CHOICE = ("val", "valid", "validation")  # come before the other spellings of their split
 HELD_OUT = ("valid", "test")  # the first of these that has labels is the held-out part
 FRACTION = 0.1  # is held out if neither has
 WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")

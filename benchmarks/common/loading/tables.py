@@ -260,7 +260,7 @@ def missing_shards(paths: Sequence[Path]) -> Iterator[str]:
             sets[name][number] = path
     for name, shards in sets.items():
         if len(shards) < totals[name]:
-            yield f"{len(shards)} of {totals[name]} files exist, and are used: {min(shards.values())}, ..."
+            yield f"warning: {len(shards)} of {totals[name]} files exist, and are used: {min(shards.values())}, ..."
 
 
 def as_text(cell: object) -> str:

@@ -23,6 +23,7 @@ SOLUTION = "LOC_val_solution.csv"  # the same for ImageNet's val/; Kaggle puts i
 UNSORTED = "ILSVRC2012_val_"  # how the names of ImageNet's validation images begin
 SORTING = "https://raw.githubusercontent.com/soumith/imagenetloader.torch/master/valprep.sh"
 ARCHIVE = re.compile(r"[^.].*\.(tar|tar\.\w+|tgz|zip)")
+LIST_THEM = "list all images in a table for --set 'data_options.manifests=[FILE]'"
 ONE_CLASS = re.compile(r"n\d{8}\.tar")  # ImageNet's archives
 
 
@@ -65,9 +66,10 @@ def find(root: Path, classes: tuple[str, ...] | None = None, without: Sequence[s
         raise DataError(f"the class folders in {root} have no images ({', '.join(SUFFIXES)})")
     remarks = []
     if unsorted := len(_names_of_images(root)):
-        remarks.append(f"{root}: left out {unsorted:,} images in no class folder: they belong in {root}/CLASS/")
+        advice = f"move them into {root}/CLASS/, or {LIST_THEM}"
+        remarks.append(f"warning: {root}: left out {unsorted:,} images in no class folder: {advice}")
     if left_out:
-        remarks.append(f"{root}: left out files without an image suffix: {_counts_by_suffix(left_out)}")
+        remarks.append(f"warning: {root}: left out files without an image suffix: {_counts_by_suffix(left_out)}")
     return _labelled(root, by_class, classes, remarks)
 
 

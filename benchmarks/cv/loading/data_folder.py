@@ -1,19 +1,25 @@
-"""Decide which folders and tables of an image data set count, by the rules of precedence in docs/data.md."""
+"""Decide which folders and tables of an image data set count, by the rules in docs/data.md."""
 
+import math
 import os
+import unicodedata
 from collections.abc import Sequence
+from functools import cached_property
+from itertools import islice
 from pathlib import Path
 
+import numpy as np
 from pydantic import Field
 
-from benchmarks.common.loading import labels, side_files, splits
-from benchmarks.common.loading.columns import Columns
+from benchmarks.common.loading import labels, side_files, splits, tables
+from benchmarks.common.loading.columns import Columns, holds_predictions
 from benchmarks.common.loading.listing import Listing, subfolders
-from benchmarks.common.loading.manifests import Manifests, Rows, has_usual_name
+from benchmarks.common.loading.manifests import Manifests, Rows, Table, has_usual_name
+from benchmarks.common.loading.rules import Rules
 from benchmarks.common.options import Column, Options
-from benchmarks.common.wording import abridged
+from benchmarks.common.wording import abridged, not_read
 from benchmarks.cv.loading import class_folders, folder_roles, image_tables
-from benchmarks.cv.loading.image_files import SUFFIXES
+from benchmarks.cv.loading.image_files import SUFFIXES, ImageFiles
 from horovod_dpsgd.errors import DataError
 
 CHOICE = "--set 'data_options.manifests=[FILE,...]' selects tables, and [] the class folders"
@@ -43,41 +49,66 @@ class LayoutOptions(Options):
 
 
 class DataFolder:
-    """The manifests and the split folders of `data`. classes: their names, if they are known already.
+    """Finds the manifests and the split folders of an image data set.
+
+    Args:
+        data: The folder, or a manifest in it.
+        options: What the user has said about its layout.
+        legacy: As in the recipe.
+        classes: Their names, if they are known because a run is to be scored.
+        run: The folder of the run, if it has begun already.
 
     Attributes:
         top: The folder of the splits or classes, which may be inside `root`.
         folders: Those in `top`, if they are splits.
         given: The tables that the user has named, or None if they are searched for.
+        unread: The tables that the search does not look at.
         has_plain_folders: Whether only train/, test/ and the first choices for val/ are splits.
-        takes_anything: Whether stray tables and folders count as data, and copies may be on both sides of a split.
     """
 
-    def __init__(self, data: Path, options: LayoutOptions, legacy: Sequence[str], classes: Sequence[str] = ()) -> None:
+    def __init__(
+        self,
+        data: Path,
+        options: LayoutOptions,
+        legacy: Sequence[str],
+        classes: Sequence[str] = (),
+        run: Path | None = None,
+    ) -> None:
         self.data = data
         self.options = options
         self.known_classes = classes
+        self.rules = Rules.of(legacy)
         self.root = data.parent if data.is_file() else data
         self.has_plain_folders = "class_folders_only" in legacy and not classes
-        self.takes_anything = "unrecorded_splits" in legacy
         self.listing = Listing(self.root, SUFFIXES)
         self.remarks: list[str] = []
-        self.unread: list[str] = []  # tables
+        self.unread: list[str] = []
         self.top = class_folders.unwrapped(self.root, classes, self._data_folders)
         self.folders = class_folders.split_folders(self._data_folders(self.top))
         if self.has_plain_folders:
             self.folders = [path for path in self.folders if path.name in ("train", *splits.FIRST_CHOICE, "test")]
-        names = [data.name] if data.is_file() else [] if "class_folders_only" in legacy else options.manifests
-        self.given = None if names is None else [self.root / name for name in names]
+        self.given: list[Path] | None = None
+        if data.is_file():
+            self.given = [data]
+        elif "class_folders_only" in legacy:
+            self.given = []
+        elif options.manifests is not None:
+            self.given = [self.root / name for name in options.manifests]
+        elif self.rules.takes_anything and run:
+            self._ignore_later_predictions(run)
         self.manifests = self._find_manifests()
+
+    # ---- folders ----
 
     def _data_folders(self, parent: Path) -> list[Path]:
         """Return the folders in `parent` that may be splits or classes."""
-        if self.takes_anything:
+        if self.rules.takes_anything:
             return subfolders(parent)
         are_confirmed = self.options.manifests == [] and not self.known_classes
         names = [name for name in self.listing.sizes(parent) if name and (are_confirmed or name in self.known_classes)]
-        return sorted({*folder_roles.data_folders(parent, self.listing), *(parent / name for name in names)})
+        drops_results = self.rules.drops_result_folders or bool(self.known_classes)  # unless the run has that class
+        found = folder_roles.data_folders(parent, self.listing, drops_results)
+        return sorted({*found, *(parent / name for name in names)})
 
     def not_classes(self) -> list[Path]:
         """Return the folders beside the class folders of data without splits: results, and unlabelled test images."""
@@ -85,33 +116,80 @@ class DataFolder:
         others = set(subfolders(self.top)).difference(self._data_folders(self.top))
         return sorted(path for path in others.union(tests) if path.name not in self.known_classes)
 
+    def _class_parents(self, split: str) -> list[Path]:
+        """Return the folders that may hold the class folders of a split."""
+        if self.folders:
+            return [classes_parent(path) for path in self.folders if splits.named_in(path.name) == split]
+        return [self.top] if split == "train" else []
+
     def class_sizes(self, split: str) -> dict[str, int]:
         """Return the number of images in each class folder of a split, or nothing if it has no complete ones."""
         if not any(self.listing.counts):  # all images lie in the root, which may take long to list again
             return {}
-        if not self.folders:
-            parents, without = [self.top] * (split == "train"), self.not_classes()
-        else:
-            parents = [classes_parent(path) for path in self.folders if splits.named_in(path.name) == split]
-            without = []
-        sizes = (folder_roles.complete_classes(path, self.listing, without, self.known_classes) for path in parents)
-        return next(filter(None, sizes), {})
+        for parent in self._class_parents(split):
+            without = [] if self.folders else self.not_classes()
+            sizes = folder_roles.complete_classes(parent, self.listing, without, self.known_classes)
+            if sizes:
+                return sizes
+        return {}
+
+    def _has_class_folders(self) -> bool:
+        """Return whether the folders label the images, so that no table is needed."""
+        if self.known_classes:
+            return any(map(self.class_sizes, splits.SPELLINGS))
+        names = list(self.class_sizes("train"))
+        if not self.folders and not self.rules.drops_result_folders:  # photos/ beside outputs/ may need its table
+            names = [name for name in names if not side_files.RESULT_FOLDER.fullmatch(name)]
+        return len(names) > 1
+
+    @cached_property
+    def _class_of_folder(self) -> dict[str, str]:
+        """The name of the class folder, for each folder of the listing that is in one."""
+        class_of = {}
+        for split in splits.SPELLINGS:
+            classes = self.class_sizes(split)
+            for parent in self._class_parents(split):
+                prefix = self.listing.prefix(parent)
+                for folder in self.listing.counts:
+                    name = unicodedata.normalize("NFC", folder.removeprefix(prefix).partition("/")[0])
+                    if folder.startswith(prefix) and name in classes:
+                        class_of[folder] = name
+        return class_of
+
+    # ---- tables ----
 
     def _find_manifests(self) -> Manifests:
-        usual = image_tables.COLUMNS | ({"group": ()} if self.options.group_column else {})
+        usual = dict(image_tables.COLUMNS)
+        if self.options.group_column:
+            usual["group"] = ()
         chosen = {role: getattr(self.options, f"{role}_column") for role in usual}
         if self.known_classes and not (self.given or self.listing.tables or self.listing.lists):
             chosen = {}  # the run's columns are not for other data that have class folders
         are_optional = False
         if self.given is None and not chosen.get("label"):
             self._ignore_unrelated_tables()
-            wanted = splits.SPELLINGS if self.known_classes else ["train"]
-            are_optional = not self.takes_anything and not any(chosen.values()) and any(map(self.class_sizes, wanted))
+            are_optional = not self.rules.takes_anything and not any(chosen.values()) and self._has_class_folders()
         if are_optional:
             self._ignore_undocumented_tables()
         column_option, choice = ADVICE_OF_EVALUATE if self.known_classes else (COLUMN_OPTION, CHOICE)
         columns = Columns(usual, "label", column_option, chosen)
-        return Manifests(self.listing, columns, self.given, choice, are_optional, by_header_only=self.takes_anything)
+        return Manifests(self.listing, columns, self.given, choice, are_optional, self.rules)
+
+    def _ignore_later_predictions(self, run: Path) -> None:
+        """For a run that takes any table, leave out what `predict` wrote after the run began.
+
+        Copying the data also makes a table newer. So it stays if the run has no other source for its classes.
+        """
+        begun = min((path.lstat().st_mtime for path in run.glob("*")), default=math.inf)
+        folders = {name for folder in self.listing.counts for name in folder.split("/")}
+        for name in list(self.listing.tables):
+            path = self.root / name
+            if has_usual_name(path.name) or not holds_predictions(path) or path.stat().st_mtime < begun:
+                continue
+            classes = (tables.as_text(row.get("class")) for row in islice(tables.records(path), tables.ROWS))
+            if len(self.listing.tables) > 1 or folders.issuperset(classes):
+                self.listing.tables.remove(name)
+                self.unread.append(name)
 
     def _ignore_unrelated_tables(self) -> None:
         """Beside train/CLASS/, other folders may be other data sets, and tables with unusual names may be notes."""
@@ -126,8 +204,7 @@ class DataFolder:
         unlabelled = {split for split in with_images if not self.class_sizes(split)}
 
         def may_count(path: str) -> bool:
-            is_documented = side_files.DOCUMENTED_TABLE.fullmatch(os.path.basename(path)) is not None
-            return is_documented or splits.named_in(path) in unlabelled
+            return side_files.is_documented(path) or splits.named_in(path) in unlabelled
 
         self.unread += [path for path in self.listing.tables + self.listing.lists if not may_count(path)]
         self.listing.tables = list(filter(may_count, self.listing.tables))
@@ -136,20 +213,43 @@ class DataFolder:
     def check_usable(self, split: str, rows: list[Rows]) -> None:
         """Raise DataError unless these rows can take the place of class folders."""
         is_for_training = split not in splits.HELD_OUT and not self.known_classes
-        images = image_tables.read(self.root, rows, self.options.missing_labels, is_for_training)
+        renamed = self.numbered_classes(rows)
+        images = image_tables.read(self.root, rows, self.options.missing_labels, is_for_training, renamed)
         if not images:
-            raise DataError(f"{rows[0].table.path if rows else f'the {split} table'} has no labels")
+            table = rows[0].table.path if rows else f"the {split} table"
+            raise DataError(f"{table} has no labels")
         total = sum(self.class_sizes(split or "train").values())
-        shares_folders = split == "train" and any(splits.named_in(t) in splits.HELD_OUT for t in self.listing.tables)
-        if 2 * len(images.files) < total and not shares_folders:
+        has_heldout_table = any(splits.named_in(table) in splits.HELD_OUT for table in self.listing.tables)
+        may_label_few = (split == "train" and has_heldout_table) or self.has_own_classes(images)
+        if 2 * len(images.files) < total and not may_label_few:
             raise DataError(f"{images.source} labels only {len(images.files):,} of {total:,} images in class folders")
         if not is_for_training and all(table.split in splits.HELD_OUT for table in self.manifests.tables):
             images.numbered_by(self.known_classes or list(self.class_sizes("train")))
 
+    def has_own_classes(self, images: ImageFiles) -> bool:
+        """Return whether a table's labels are not the names of the class folders, so that it counts however short."""
+        folders = {name.casefold() for name in self._class_of_folder.values()}
+        classes = {images.classes[label].casefold() for label in np.unique(images.labels)}
+        return not self.rules.tables_need_half and not classes <= folders
+
+    def may_number_classes(self, table: Table) -> bool:
+        """Return whether the class folders keep their names if this table only numbers them."""
+        if self.rules.keeps_class_numbers or self.options.label_column:
+            return False
+        return side_files.is_documented(table.path.name) and bool(self._class_of_folder)
+
+    def numbered_classes(self, parts: Sequence[Rows]) -> dict[str, str]:
+        """Return the class folder of each label, if these rows only number the folders. Otherwise return nothing."""
+        if not all(self.may_number_classes(rows.table) for rows in parts):
+            return {}
+        return image_tables.numbered_classes(parts, self.options.missing_labels, self._class_of_folder)
+
     def all_remarks(self) -> list[str]:
+        skipped = self.manifests.problems[:3]
         unread = sorted(path for path in self.unread if not path.endswith(".json") or "/" not in path)
-        lines = [abridged(unread)] * bool(unread) + self.manifests.problems[:3]
-        return [f"not read: {line}; {self.manifests.choice}" for line in lines] + self.manifests.remarks + self.remarks
+        if unread:
+            skipped.insert(0, abridged(unread))
+        return [not_read(what, self.manifests.choice) for what in skipped] + self.manifests.remarks + self.remarks
 
 
 def classes_parent(folder: Path) -> Path:

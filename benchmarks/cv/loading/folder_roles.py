@@ -9,6 +9,7 @@ from pathlib import Path
 from benchmarks.common.loading import side_files, splits
 from benchmarks.common.loading.listing import Listing, raise_unreadable, subfolders, walk
 from benchmarks.common.wording import abridged
+from benchmarks.cv.loading.class_folders import split_folders
 from horovod_dpsgd.errors import DataError
 
 IMAGES = re.compile(r"(jpeg|png|all_)?(images?|imgs?)|jpe?g|png|all|data", re.IGNORECASE)
@@ -16,20 +17,46 @@ ANNOTATIONS = re.compile(r"annotations?|labels?|masks|trimaps|segmentation\w*|gr
 NUMBERED = re.compile(r"(.*[-_ ])?(images|part|batch|shard|chunk|fold)[-_ ]?\d+", re.IGNORECASE)
 UNREAD_IMAGES = (".heic", ".heif", ".jxl", ".dcm", ".nii", ".nii.gz", ".dng", ".cr2", ".nef", ".arw", ".tar", ".zip")
 MANIFEST = "list the images in a metadata.csv with the columns file and label (docs/data.md shows how)"
+FAR_SMALLER = 5  # a folder such as outputs/ is no class if each other class has more than this many times its images
 
 
-def data_folders(parent: Path, listing: Listing) -> list[Path]:
-    """Return the folders at the top of a data set that may be splits or classes."""
+def data_folders(parent: Path, listing: Listing, drops_results: bool) -> list[Path]:
+    """Return the folders at the top of a data set that may be splits or classes.
+
+    Args:
+        parent: The folder that holds them.
+        listing: The images of the data set.
+        drops_results: As `Rules.drops_result_folders`.
+    """
     by_name = listing.sizes(parent)
     sizes = {path: by_name[path.name] for path in subfolders(parent)}
+    of_tools = [path for path in sizes if side_files.TOOL_FOLDER.fullmatch(path.name)]
     results = [path for path in sizes if side_files.RESULT_FOLDER.fullmatch(path.name)]
-    doubtful = [path for path in sizes if path.name.lower() in side_files.NOTES_FOLDERS]
-    others = {path: size for path, size in sizes.items() if size and path not in results + doubtful}
+    notes = [path for path in sizes if side_files.NOTES_FOLDER.fullmatch(path.name)]
+    others = {path: size for path, size in sizes.items() if size and path not in of_tools + results + notes}
     if not others:
-        return list(sizes)
-    is_second_class = len(others) == 1 and set(listing.sizes(*others)) == {""}  # as notes/ is beside coins/
-    small = [p for p in doubtful if 2 * sizes[p] < min(others.values()) and not (is_second_class and sizes[p])]
-    return [path for path in sizes if path not in results + small and (sizes[path] or _lacks_its_images(path))]
+        has_classes = not drops_results and any(sizes[path] for path in results + notes)
+        return [path for path in sizes if not has_classes or (sizes[path] and path not in of_tools)]
+
+    def smaller(folders: list[Path], factor: int) -> list[Path]:
+        if len(others) == 1 and set(listing.sizes(*others)) == {""}:  # coins/ needs notes/ as its second class
+            return [path for path in folders if not sizes[path]]
+        return [path for path in folders if factor * sizes[path] < min(others.values())]
+
+    if drops_results:
+        dropped = of_tools + results + smaller(notes, 2)
+    elif _are_splits(list(others)):
+        dropped = of_tools + results + notes
+    else:
+        dropped = of_tools + smaller(results + notes, FAR_SMALLER)
+    return [path for path in sizes if path not in dropped and (sizes[path] or _lacks_its_images(path))]
+
+
+def _are_splits(folders: list[Path]) -> bool:
+    """Return whether these are splits, or the one folder around them. Nothing beside them is a class."""
+    if split_folders(folders):
+        return True
+    return len(folders) == 1 and _are_splits(subfolders(folders[0]))
 
 
 def _lacks_its_images(folder: Path) -> bool:
@@ -63,7 +90,7 @@ def check_classes(parent: Path, names: Sequence[str]) -> Iterator[str]:
     advice = f"{MANIFEST}, or confirm the folders with --set 'data_options.manifests=[]'"
     if _has_masks(names):
         raise DataError(f"the folders in {parent} ({abridged(names)}) do not look like classes: {advice}")
-    kinds = IMAGES, ANNOTATIONS, NUMBERED, side_files.RESULT_FOLDER
-    doubtful = [n for n in names if n.lower() in side_files.NOTES_FOLDERS or any(k.fullmatch(n) for k in kinds)]
+    kinds = IMAGES, ANNOTATIONS, NUMBERED, side_files.TOOL_FOLDER, side_files.RESULT_FOLDER, side_files.NOTES_FOLDER
+    doubtful = [name for name in names if any(kind.fullmatch(name) for kind in kinds)]
     if doubtful:
         yield f"warning: {abridged(doubtful)} in {parent} are taken for classes: if they are not, {advice}"

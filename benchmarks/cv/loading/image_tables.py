@@ -4,7 +4,7 @@ import json
 import os
 import uuid
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +19,7 @@ from benchmarks.cv.loading.image_files import ARRAYS, ImageFiles
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file
 
-COLUMNS = {
+COLUMNS: dict[str, Sequence[str]] = {
     "file": (
         "image img images",
         f"{FILE_NAMES} image_path img_path image_file image_file_name image_file_path",
@@ -35,24 +35,36 @@ COLUMNS = {
     "split": SPLIT_NAMES,
 }
 DESCRIBED = ("classes", "source", "remarks", "split", "tables")  # the fields of `ImageFiles` that are cached as JSON
-FORMAT = 2  # of the cached lists: increase it when the same tables give other samples
+FORMAT = 3  # of the cached lists: increase it when the same tables give other samples
+SKIPPED_ROWS = {  # why rows are left out, and what changes that
+    "without a label": "--set 'data_options.missing_labels=[]' makes labels such as NA classes",
+    "without a file": "--set data_options.file_column=NAME reads the files from another column",
+    "that repeat another": "each image counts once",
+}
 
 
-def read(root: Path, parts: Sequence[Rows], missing: Collection[str], for_training: bool) -> ImageFiles | None:
+def read(
+    root: Path, parts: Sequence[Rows], missing: Collection[str], for_training: bool, renamed: Mapping[str, str]
+) -> ImageFiles | None:
     """Return the images of these rows in the order of class folders, or None if no row has a label.
 
-    missing: the labels that mean "no label". Raises DataError if most files are missing, if a file has two labels,
-    or, for training, if the labels are not classes.
+    Args:
+        root: The folder of the data set.
+        parts: The rows of one split.
+        missing: The labels that mean "no label".
+        for_training: Whether to check that the labels are classes.
+        renamed: The class of each label that is not its name.
+
+    Raises:
+        DataError: If most files are missing, if a file has two labels, or if the labels are not classes.
     """
     source = abridged(list(dict.fromkeys(rows.table.path for rows in parts)), 2)
     declared: dict[str, None] = {}  # the classes in the schemas, in their order
     label_of: dict[str, str] = {}
     skipped: dict[str, list[str]] = defaultdict(list)
     for rows in parts:
-        schema = [] if rows.table.one_hot else tables.class_names(rows.table.path, rows.table.columns["label"])
-        declared |= dict.fromkeys(schema)
-        place = str(rows.table.path)
-        names = {cell: labels.class_name(cell, schema, place, missing) for cell in set(rows.cells["label"])}
+        declared |= dict.fromkeys(_schema(rows))
+        names = {cell: renamed.get(name, name) for cell, name in _labels(rows, missing).items()}
         for row, (file, cell) in enumerate(zip(rows.files, rows.cells["label"], strict=True)):
             if not names[cell]:
                 skipped["without a label"].append(file)
@@ -64,23 +76,65 @@ def read(root: Path, parts: Sequence[Rows], missing: Collection[str], for_traini
                 skipped["that repeat another"].append(file)
             else:
                 raise DataError(f"{source}: {file} has two labels, {label_of[file]} and {names[cell]}, but needs one")
-    if len(lost := skipped.get("without a file", [])) > len(label_of):
+    lost = skipped.get("without a file", [])
+    if len(lost) > len(label_of):
         raise DataError(
             f"{source}: {len(lost):,} of its files are not in {root} ({abridged(lost, 2)}). If the column "
             f"{parts[0].table.columns['file']} does not name them, use --set data_options.file_column=NAME"
         )
     if not label_of:
         return None
-    remarks = [f"left out {len(files):,} rows {why} ({abridged(files, 2)})" for why, files in skipped.items()]
+    remarks = [
+        f"left out {len(files):,} rows {why} ({abridged(files, 2)}); {SKIPPED_ROWS[why]}"
+        for why, files in skipped.items()
+    ]
     counts = Counter(label_of.values())
     classes = tuple(declared | dict.fromkeys(sorted(counts)))
     if for_training and not declared:
         classes = labels.classes(counts, source)
-        remarks += [*labels.class_warnings(counts), *_disagreement(label_of)]
+        remarks += [*labels.doubts(counts), *_disagreement(label_of)]
     numbers = np.repeat(np.arange(len(classes)), [counts[name] for name in classes])
-    remarks = [f"{source}: {line}" for line in remarks]
+    warnings = tuple(f"warning: {source}: {line}" for line in remarks)
     files = _in_order(label_of, classes)
-    return ImageFiles(root, classes, files, numbers, source, tuple(remarks), groups=_groups(parts, files))
+    return ImageFiles(root, classes, files, numbers, source, warnings, groups=_groups(parts, files))
+
+
+def _schema(rows: Rows) -> list[str]:
+    if rows.table.one_hot:
+        return []
+    return tables.class_names(rows.table.path, rows.table.columns["label"])
+
+
+def _labels(rows: Rows, missing: Collection[str]) -> dict[str, str]:
+    """Return the label that each cell of the label column stands for, or "" for none."""
+    schema = _schema(rows)
+    return {cell: labels.class_name(cell, schema, str(rows.table.path), missing) for cell in set(rows.cells["label"])}
+
+
+def numbered_classes(parts: Sequence[Rows], missing: Collection[str], class_of: Mapping[str, str]) -> dict[str, str]:
+    """Return the class folder of each label, if the labels only number these folders. Otherwise return nothing.
+
+    Args:
+        parts: The rows of tables.
+        missing: The labels that mean "no label".
+        class_of: For each folder of images, the name of the class folder that it is in.
+    """
+    numbers = set[str]()
+    pairs = set[tuple[str, str]]()
+    for rows in parts:
+        names = _labels(rows, missing)
+        numbers.update(filter(None, names.values()))
+        if not all(map(labels.INTEGER.fullmatch, numbers)):
+            return {}
+        for file, cell in zip(rows.files, rows.cells["label"], strict=True):
+            name = class_of.get(file[: file.rfind("/") + 1])
+            if name and names[cell]:
+                pairs.add((names[cell], name))
+    classes = dict(pairs)
+    is_one_to_one = len(numbers) == len(classes) == len(pairs) == len(set(classes.values()))
+    if is_one_to_one and not numbers <= set(class_of.values()):
+        return classes
+    return {}
 
 
 def _groups(parts: Sequence[Rows], files: np.ndarray) -> np.ndarray:
@@ -99,8 +153,11 @@ def _disagreement(label_of: dict[str, str]) -> Iterator[str]:
     others = [(folder, label) for folder, label in placed if label not in folder.split("/")]
     if others and len({folder for folder, _ in placed}) > 1:
         count = sum(placed[pair] for pair in others)
-        (folder, label) = others[0]
-        yield f"its labels are used, not the folders' names, which differ for {count:,} images ({label} in {folder}/)"
+        folder, label = others[0]
+        yield (
+            f"its labels are used, not the folders' names, which differ for {count:,} images ({label} in {folder}/); "
+            "--set 'data_options.manifests=[]' reads class folders"
+        )
 
 
 def _in_order(label_of: dict[str, str], classes: Sequence[str]) -> np.ndarray:

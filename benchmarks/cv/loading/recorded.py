@@ -25,13 +25,14 @@ class Search(NamedTuple):
     options: LayoutOptions
     legacy: Sequence[str] = ()
     record: DataRecord | None = None
+    run: Path | None = None  # its folder, if it has begun already
 
     def parts(
         self, data: Path, heldout: Sequence[str] = splits.HELD_OUT, may_hold_out: bool = True
     ) -> list[ImageFiles]:
         """Return the training part and the held-out part, as `layouts.find_parts` does."""
         if not (record := self.record):
-            return layouts.find_parts(data, heldout, self.options, may_hold_out, self.legacy)
+            return layouts.find_parts(data, heldout, self.options, may_hold_out, self.legacy, self.run)
         root = folder_of(data)
         options = self.options
         if record.tables and all((root / table).is_file() for table in record.tables):

@@ -21,6 +21,7 @@ from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, logits_of
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.text_model import TextModel
 from benchmarks.nlp.loading import labelled, layouts
+from benchmarks.nlp.loading.texts import Text
 from benchmarks.nlp.loading.tokenizing import for_transformers
 from benchmarks.nlp.models import hugging_face
 from horovod_dpsgd.errors import DataError
@@ -72,11 +73,15 @@ class TextClassifier(TextModel):
     def _read(self, data: Path, split: str | None, speaks: bool) -> Sequence[Sample]:
         options = self._options
         remark = say if speaks else lambda _line: None
-        folder, part, text = layouts.scored_part(data, ["passages"], split, labelled.NOT_A_CLASS)
+        columns = options.text_column, options.label_column
+        reader = labelled.Reader(columns, remark, options.missing_labels, not labelled.are_numbers(self._classes))
+
+        def has_classes(test: Text, folder: Path) -> bool:
+            return not reader.labels_in(test, folder, "test").isdisjoint(self._classes)
+
+        folder, part, text = layouts.scored_part(data, ["passages"], split, labelled.NOT_A_CLASS, has_classes)
         names = {path: layouts.END.sub("", path.name) for path in text.paths}
         if text.reader or not (self._is_of_passages and set(names.values()) & set(self._classes)):
-            columns = options.text_column, options.label_column
-            reader = labelled.Reader(columns, remark, options.missing_labels, not labelled.are_numbers(self._classes))
             return reader.part(text, folder, part)
         remark(f"read {layouts.listed(text.paths)} as running text: all passages are used")
         how = self.saved_tokenizer(), options.block_size - 2, self.recipe.data_version == 1, speaks

@@ -21,7 +21,7 @@ from benchmarks.nlp.inference.text_model import TextModel
 from benchmarks.nlp.language_task import RECORDED, DataOptions, LanguageTask, digests
 from benchmarks.nlp.loading import corpora, dialogues, layouts, messages, token_files
 from benchmarks.nlp.loading.split_files import paths_of
-from benchmarks.nlp.loading.texts import Part, WholeText, line_parts
+from benchmarks.nlp.loading.texts import Part, as_tokenized, line_parts
 from benchmarks.nlp.loading.tokenizing import (
     END_OF_TEXT,
     Encoder,
@@ -78,8 +78,8 @@ class LanguageModel(TextModel):
             # As in training, where a tokenizer that was yet to be trained could not add its end token to records
             tokenizing = None if self._options.vocabulary else self._tokenizing
             text = dialogues.select(text, self._options.columns(), tokenizing)
-        if not (self._by_lines or isinstance(text, dialogues.Dialogues)):
-            text = WholeText(text.paths, text.reader, text.remarks, text.columns)
+        if not isinstance(text, dialogues.Dialogues):
+            text = as_tokenized(text, self.recipe.data_version, self.recipe.legacy)
         tokens = token_files.load(text, self.saved_tokenizer(self._is_chat), text.paths[0].stem, verify=speaks)
         if len(tokens.numbers) < 2:
             raise DataError(f"{text.paths[0]} has fewer than two tokens, so none can be predicted")

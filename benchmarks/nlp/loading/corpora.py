@@ -13,12 +13,13 @@ and test in place of train; without them the end of the text is held out. All fi
 where the Hugging Face hub's download or cache puts them.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.common.cache import cache_folder, locked
-from benchmarks.common.loading import splits
 from benchmarks.common.loading.data_record import DataRecord
+from benchmarks.common.loading.rules import CURRENT, Rules
+from benchmarks.common.wording import abridged, not_read
 from benchmarks.nlp.loading import dialogues, layouts
 from benchmarks.nlp.loading.split_files import SplitFiles
 from benchmarks.nlp.loading.texts import Text
@@ -84,7 +85,7 @@ def find(
     columns: tuple[str, ...] | None = None,
     tokenizing: ExistingTokenizer | None = None,
     record: DataRecord | None = None,
-    usual_names_only: bool = False,
+    rules: Rules = CURRENT,
 ) -> CorpusFiles:
     """Return the corpus of a task.
 
@@ -94,7 +95,7 @@ def find(
         heldout: "valid" or "test".
         columns, tokenizing: As in `dialogues.select`.
         record: That of the run, whose files are then used.
-        usual_names_only: Only `layouts.NAMES` are splits.
+        rules: Those of the run, if it has no record.
     """
     if task not in CORPORA:
         raise DataError(f"unknown task {task!r}: choose one of {', '.join(CORPORA)}")
@@ -103,7 +104,7 @@ def find(
         data_dir = fetched_wikitext(may_fetch)
     if data_dir is None:
         raise DataError(f"task {task} needs --data-dir DIR (or --synthetic): {corpus.help}")
-    files = SplitFiles.recorded(record, data_dir) or _search(corpus, data_dir, heldout, usual_names_only)
+    files = SplitFiles.recorded(record, data_dir) or _search(corpus, data_dir, heldout, rules)
     train = files.train
     kept = files.heldout
     train = dialogues.select(train, columns, tokenizing)
@@ -116,17 +117,19 @@ def find(
     return CorpusFiles(corpus.title or layouts.title(files.folder, data_dir), train, kept, files)
 
 
-def _search(corpus: Corpus, data_dir: Path, heldout: str, usual_names_only: bool) -> SplitFiles:
-    folder, train = layouts.training_part(data_dir, corpus.folders, corpus.help)
+def _search(corpus: Corpus, data_dir: Path, heldout: str, rules: Rules) -> SplitFiles:
+    folder, train = layouts.training_part(data_dir, corpus.folders, corpus.help, rules=rules)
     if not train.reader and layouts.is_url_list(train.paths[0]):
         raise DataError(f"{train.paths[0]} is a list of addresses, not a text to train on: {corpus.help}")
-    kept = layouts.find(folder, heldout)
-    if not kept and not usual_names_only:
-        kept = layouts.named(folder, splits.SPELLINGS[heldout], like=train)
+    split, kept = layouts.heldout_part(folder, heldout, train, rules=rules)
     if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
         advice = f"--set data_options.heldout={other} uses its {other} part"
         raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {advice}")
-    return SplitFiles(data_dir, folder, train, kept, heldout)
+    unread = layouts.unread(folder, [train, kept] if kept else [train])
+    if unread:
+        warning = not_read(abridged(unread), layouts.READ_THEM)
+        train = replace(train, remarks=(*train.remarks, warning))
+    return SplitFiles(data_dir, folder, train, kept, split)
 
 
 def fetched_wikitext(may_fetch: bool) -> Path | None:

@@ -13,8 +13,9 @@ import numpy as np
 
 from benchmarks.common.loading import labels, splits, tables
 from benchmarks.common.loading.data_record import DataRecord, digest
+from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import MissingColumn, are_shards, as_bytes
-from benchmarks.common.wording import abridged
+from benchmarks.common.wording import abridged, not_read
 from benchmarks.nlp.loading import layouts
 from benchmarks.nlp.loading.split_files import SplitFiles
 from benchmarks.nlp.loading.texts import Text
@@ -98,33 +99,45 @@ class Reader(NamedTuple):
             say(f"warning: skipped {len(skipped):,} samples without a text or a label; the first is {skipped[0]}")
         if markers:
             found = ", ".join(f"{marker} ({count:,})" for marker, count in markers.items())
-            say(f"these labels count as missing: {found}; --set 'data_options.missing_labels=[]' makes them classes")
+            advice = "--set 'data_options.missing_labels=[]' makes them classes"
+            say(f"warning: these labels count as missing: {found}; {advice}")
         return samples
+
+    def labels_in(self, part: Text, folder: Path, name: str) -> set[str]:
+        """Return the labels of a part without a remark. Files that are no labelled texts have none."""
+        try:
+            return {label for _, label in self._replace(say=lambda _line: None).part(part, folder, name)}
+        except DataError:
+            return set()
 
 
 def are_numbers(classes: Iterable[str]) -> bool:
     return all(map(labels.INTEGER.fullmatch, classes))
 
 
-def find(data: Path, split: str, reader: Reader, usual_names_only: bool = False) -> SplitFiles:
+def find(data: Path, split: str, reader: Reader, rules: Rules = CURRENT) -> SplitFiles:
     """Return the files in a folder or table.
 
     Args:
         split: That to hold out.
-        usual_names_only: See `layouts.NAMES`.
+        rules: Those of the run.
     """
-    folder, train = layouts.training_part(data, ["passages"], EXPECTED, NOT_A_CLASS, layouts.TABLES)
-    heldout = layouts.find(folder, split, NOT_A_CLASS)
-    if not heldout and not usual_names_only:
-        other = layouts.named(folder, splits.SPELLINGS[split], NOT_A_CLASS, like=train)
-        heldout = other if other and _has(other, reader.columns) == _has(train, reader.columns) else None
+    folder, train = layouts.training_part(data, ["passages"], EXPECTED, NOT_A_CLASS, layouts.TABLES, rules)
+
+    def has_classes(test: Text, folder: Path) -> bool:
+        return bool(reader.labels_in(test, folder, "test") & reader.labels_in(train, folder, "train"))
+
+    split, heldout = layouts.heldout_part(folder, split, train, NOT_A_CLASS, rules, has_classes)
+    has_usual_name = layouts.find(folder, split, NOT_A_CLASS, rules) is not None
+    if heldout and not has_usual_name and _has(heldout, reader.columns) != _has(train, reader.columns):
+        heldout = None  # as eval.csv with scores
     if split == "test" and not heldout:
         raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
     unread = _unread(data, folder, train, heldout.paths if heldout else (), reader.columns)
     if unread:
-        reader.say(f"not read: {abridged(unread)}")
+        reader.say(not_read(abridged(unread), layouts.READ_THEM))
     if not heldout and data.is_dir() and layouts.find(folder, "test"):
-        reader.say("the test part is not used; --set data_options.heldout=test evaluates on it")
+        reader.say("warning: the test part is not used; --set data_options.heldout=test evaluates on it")
     return SplitFiles(data, folder, train, heldout, split)
 
 
@@ -154,8 +167,8 @@ def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> 
     if not heldout:
         kind = "groups" if group_column else "texts"
         raise DataError(f"{data}: no class has two different {kind}, so none can be held out")
-    for warning in labels.class_warnings(counts):
-        say(warning)
+    for doubt in labels.doubts(counts):
+        say(f"warning: {doubt}")
     return train, heldout, classes
 
 
@@ -281,4 +294,5 @@ def _point_out_groups(table: Text, reader: Reader) -> None:
         cells = [str(row.get(column)) for row in islice(tables.records(path, reader.columns), 10 * tables.ROWS)]
         if column not in reader.columns and 1 < len(set(cells)) < len(cells):
             option = shlex.quote(f"data_options.group_column={column}")
-            reader.say(f"texts with the same {column} may be on both sides: --set {option} keeps them together")
+            doubt = f"texts with the same {column} may be on both sides"
+            reader.say(f"warning: {doubt}: --set {option} keeps them together")

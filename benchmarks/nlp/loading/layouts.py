@@ -5,7 +5,8 @@ import json
 import os
 import re
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from dataclasses import replace
 from itertools import islice, product
 from pathlib import Path
 
@@ -13,8 +14,9 @@ from benchmarks.common.loading import splits
 from benchmarks.common.loading.columns import holds_predictions
 from benchmarks.common.loading.ignored_files import is_ignored
 from benchmarks.common.loading.labels import DOCUMENTATION
+from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import READERS, Reader, csv_rows, missing_shards
-from benchmarks.common.wording import abridged
+from benchmarks.common.wording import abridged, not_read
 from benchmarks.nlp.loading.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -40,6 +42,14 @@ INSPECTED = 100  # lines read to detect files that hold only URLs, paths or numb
 MAX_CHARACTERS = 2_000  # inspected per line
 LEVELS = 4  # of folders: the hub's cache, a data set in it, its snapshot, a configuration
 LISTED = 20  # names in the list of the files that a run has read
+READ_THEM = "to train on several files, move them into a folder train, or pass a single one as --data-dir"
+LEFT_OUT = {  # why files are left out of a part, and what changes that
+    "which are not part of the text": "to use one, pass it as --data-dir",
+    "which predict wrote": "to use one, pass it as --data-dir, or rename its first column",
+    "copies of others": "to count one twice, rename it",
+}
+
+CanScore = Callable[[Text, Path], bool]  # whether a split in this folder has labels
 
 
 def training_part(
@@ -48,6 +58,7 @@ def training_part(
     expected: str,
     about: re.Pattern[str] = DOCUMENTATION,
     preferred: Collection[str] = KINDS,
+    rules: Rules = CURRENT,
 ) -> tuple[Path, Text]:
     """Return the folder of the data, and the files named train in it. Otherwise, return the only file with data.
 
@@ -55,29 +66,68 @@ def training_part(
         names, about: As in `_home`.
         expected: For the DataError if there is neither.
         preferred: The suffixes of data files.
+        rules: Those of the run.
     """
     if not data.exists():
         raise DataError(f"--data-dir {data} does not exist; {expected}")
-    home = _home(data, names, about)
+    home = _home(data, names, about, rules=rules)
     if home:
         return home
-    held_out = {path for part in ("valid", "test") if (text := find(data, part)) for path in text.paths}
+    parts = (find(data, part, rules=rules) for part in splits.HELD_OUT)
+    held_out = {path for text in parts if text for path in text.paths}
     files = [path for path in _entries(data) or [data] if path.is_file() and path not in held_out]
     texts = each_file(files, preferred) or [Text((path,)) for path in files]
     texts = [text for text in texts if data.is_file() or text.reader or not DOCUMENTATION.match(text.paths[0].name)]
+    results = []
     if len(texts) > 1:
-        texts = [text for text in texts if not _is_result(text.paths[0])]
+        results = [text.paths[0] for text in texts if _is_result(text.paths[0], rules)]
+        texts = [text for text in texts if text.paths[0] not in results]
     if len(texts) != 1:
-        train = named(data, splits.SPELLINGS["train"], about)
+        train = named(data, splits.SPELLINGS["train"], about, rules=rules)
         if train:
             return data, train
         choice = "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
         raise DataError(f"--data-dir {data} holds no text to train on, but {contents(data)}: {expected}. {choice}")
+    if results:
+        return data, replace(texts[0], remarks=(_left_out(results, "which predict wrote"),))
     return data, texts[0]
 
 
+def heldout_part(
+    folder: Path,
+    split: str,
+    train: Text | None,
+    about: re.Pattern[str] = DOCUMENTATION,
+    rules: Rules = CURRENT,
+    can_score: CanScore | None = None,
+) -> tuple[str, Text | None]:
+    """Return the name and the files of the split to hold out. That is the test split if the other is a holdout.
+
+    Args:
+        folder: That of the splits.
+        split: "valid" or "test".
+        train: The training text, if there is one.
+        about, rules: As in `find`.
+        can_score: Tells whether a test split has what a score needs. By default it has.
+    """
+    usual = find(folder, split, about, rules)
+    if usual or rules.takes_anything:
+        return split, usual
+    other = named(folder, splits.SPELLINGS[split], about, train, rules)
+    if other and not rules.holdout_precedes_test and other == named(folder, splits.LAST_CHOICE, about, train, rules):
+        test = find(folder, "test", about, rules)
+        if test and (can_score is None or can_score(test, folder)):
+            advice = "to hold it out rather than the test split, rename it valid, or pass it to evaluate as --data-dir"
+            return "test", replace(test, remarks=(*test.remarks, not_read(listed(other.paths), advice)))
+    return split, other
+
+
 def scored_part(
-    data: Path, names: Sequence[str], split: str | None, about: re.Pattern[str] = DOCUMENTATION
+    data: Path,
+    names: Sequence[str],
+    split: str | None,
+    about: re.Pattern[str] = DOCUMENTATION,
+    can_score: CanScore | None = None,
 ) -> tuple[Path, str, Text]:
     """Return the folder, the name and the files of a split.
 
@@ -85,19 +135,24 @@ def scored_part(
 
     Args:
         names, about: As in `_home`.
+        can_score: As in `heldout_part`.
     """
-    training = _home(data, names, about)  # folders below that of the training split may hold other data sets
-    folder = training[0] if training else data
+    # Folders below that of the training split may hold other data sets
+    folder, train = _home(data, names, about) or (data, None)
+    if not split:
+        part, text = heldout_part(folder, "valid", train, about, can_score=can_score)
+        if text:
+            return folder, part, text
     for name in [split] if split else ("valid", "test", "train"):
         part = splits.SPLITS.get(name, name)
         usual = find(folder, part, about) if part in NAMES else None
         # As typed, since a folder may have both val and dev
         if split and (text := named(folder, [split], about)) and not (usual and _is_called(usual, folder, split)):
             return folder, part, text
-        text = usual or named(folder, splits.SPELLINGS.get(part, ()), about, like=training and training[1])
+        text = usual or named(folder, splits.SPELLINGS.get(part, ()), about, like=train)
         if text:
             return folder, part, text
-        if not training and part in NAMES and (home := _home(data, names, about, part)):
+        if not train and part in NAMES and (home := _home(data, names, about, part)):
             return home[0], part, home[1]
     if split and splits.named_in(data.name) != splits.SPLITS.get(split):
         advice = "give the file to score as --data-dir. Without either option, the run's held-out part is scored"
@@ -116,7 +171,7 @@ def _is_called(text: Text, folder: Path, name: str) -> bool:
 
 
 def _home(
-    data_dir: Path, names: Sequence[str], about: re.Pattern[str], split: str = "train"
+    data_dir: Path, names: Sequence[str], about: re.Pattern[str], split: str = "train", rules: Rules = CURRENT
 ) -> tuple[Path, Text] | None:
     """Return the folder that holds the files of a split, and these files.
 
@@ -126,14 +181,14 @@ def _home(
     and DIR/CONFIGURATION after a download to DIR. Raises DataError if several folders hold a text.
 
     Args:
-        about: As in `find`.
+        about, rules: As in `find`.
     """
     level = [data_dir]
     for _ in range(LEVELS):
         for inner in (folder / name for name in names for folder in level):
-            if inner.is_dir() and (part := find(inner, split, about)):
+            if inner.is_dir() and (part := find(inner, split, about, rules)):
                 return inner, part
-        texts = [(folder, part) for folder in level if (part := find(folder, split, about))]
+        texts = [(folder, part) for folder in level if (part := find(folder, split, about, rules))]
         if len(texts) > 1:
             inside = abridged([folder.relative_to(data_dir) for folder, _ in texts])
             raise DataError(f"--data-dir {data_dir} holds several texts: give the folder of one of them ({inside})")
@@ -158,13 +213,14 @@ def contents(folder: Path) -> str:
     return abridged([entry.name for entry in _entries(folder)]) or "nothing"
 
 
-def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION) -> Text | None:
+def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION, rules: Rules = CURRENT) -> Text | None:
     """Return a part of the text in this folder, or in a folder data in it.
 
     Raises DataError if the files may be those of several texts, or of one text several times.
 
     Args:
         about: Names of files to leave out.
+        rules: Those of the run.
     """
     files = {base: [path for path in _entries(base) if path.is_file()] for base in (folder, folder / "data")}
     places = list(product(files, NAMES[part]))
@@ -177,19 +233,23 @@ def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION) -> Tex
         below = _by_suffix(_below(base / name))
         for end, reader in KINDS.items():
             prefixed = beside[end] if end in ANY_NAME else ()
-            text = _checked(prefixed, reader, about) or _checked(below[end], reader, about)
+            text = _checked(prefixed, reader, about, rules) or _checked(below[end], reader, about, rules)
             if text:
                 return text
     for base, name in places:
         for end, paths in _by_suffix(files[base]).items():
-            text = _checked(_containing(base, paths, name, end), KINDS[end], about)
+            text = _checked(_containing(base, paths, name, end), KINDS[end], about, rules)
             if text:
                 return text
     return None
 
 
 def named(
-    folder: Path, names: Sequence[str], about: re.Pattern[str] = DOCUMENTATION, like: Text | None = None
+    folder: Path,
+    names: Sequence[str],
+    about: re.Pattern[str] = DOCUMENTATION,
+    like: Text | None = None,
+    rules: Rules = CURRENT,
 ) -> Text | None:
     """Like `find`, for the file, shards or folder with the first of these names, in any case.
 
@@ -202,9 +262,19 @@ def named(
         files = [file for place in places for file in (_below(place) if place.is_dir() else [place])]
         for end, paths in _by_suffix(files).items():
             is_alike = not like or (like.paths[0].name.lower().endswith(end) and like.paths[0] not in paths)
-            if is_alike and (text := _checked(paths, KINDS[end], about)):
+            if is_alike and (text := _checked(paths, KINDS[end], about, rules)):
                 return text
     return None
+
+
+def unread(folder: Path, parts: Sequence[Text]) -> list[Path]:
+    """Return the files beside those of these parts that have their suffix, and that no remark or split accounts for."""
+    read = {path for text in parts for path in text.paths}
+    remarks = " ".join(line for text in parts for line in text.remarks)
+    suffix = END.search(parts[0].paths[0].name)
+    others = [text.paths[0] for text in each_file(_entries(folder), [suffix[0].lower()])] if suffix else []
+    others = [path for path in others if path not in read and path.name not in remarks]
+    return [path for path in others if not HELD_OUT_NAME.search(path.name) and not DOCUMENTATION.match(path.name)]
 
 
 def each_file(paths: Iterable[Path], ends: Collection[str]) -> list[Text]:
@@ -218,7 +288,12 @@ def _single(path: Path) -> Text:
     text = Text((_resolve_link(path),))
     raw = path.with_name(f"{path.name}.raw")
     if raw.is_file() and (code := encoded_as(text)):
-        return Text((_resolve_link(raw),), remarks=(f"{path} holds {code}, not text: {raw.name} is used",))
+        return Text(
+            (_resolve_link(raw),),
+            remarks=(
+                f"warning: {path} holds {code}, not text: {raw.name} is used; --data-dir {path} reads the former",
+            ),
+        )
     return text
 
 
@@ -261,30 +336,34 @@ def _containing(folder: Path, files: Iterable[Path], name: str, end: str) -> lis
     return next(iter(texts.values()), [])
 
 
-def _checked(paths: Iterable[Path], reader: Reader | None, about: re.Pattern[str]) -> Text | None:
+def _checked(
+    paths: Iterable[Path], reader: Reader | None, about: re.Pattern[str], rules: Rules = CURRENT
+) -> Text | None:
     """Return the part without the files that are not its text. Raises DataError for files of two uploads."""
     left_out: dict[str, list[Path]] = defaultdict(list)
     kept = []
     for path in sorted(paths, key=lambda path: path.parts):  # comparing paths themselves takes ten times as long
         if not reader and (about.match(path.name) or is_url_list(path)):
             left_out["which are not part of the text"].append(path)
-        elif reader and _is_result(path):
-            left_out["which hold predictions"].append(path)
+        elif reader and not rules.takes_anything and _is_result(path, rules):
+            left_out["which predict wrote"].append(path)
         elif _is_copy(path):
             left_out["copies of others"].append(path)
         else:
             kept.append(path)
     if not kept:
         return None
-    remarks = [
-        f"{some[0].parent}: left out {abridged([path.name for path in some])}, {why}" for why, some in left_out.items()
-    ]
+    remarks = [_left_out(some, why) for why, some in left_out.items()]
     return Text(tuple(map(_resolve_link, kept)), reader, (*remarks, *missing_shards(kept)))
 
 
-def _is_result(path: Path) -> bool:
+def _left_out(paths: Sequence[Path], why: str) -> str:
+    return f"warning: {paths[0].parent}: left out {abridged([path.name for path in paths])}, {why}; {LEFT_OUT[why]}"
+
+
+def _is_result(path: Path, rules: Rules) -> bool:
     """Return whether `predict` wrote this file. Under the plain name of a split, it is meant as data."""
-    return END.sub("", path.name).lower() not in splits.SPLITS and holds_predictions(path)
+    return END.sub("", path.name).lower() not in splits.SPLITS and holds_predictions(path, rules)
 
 
 def _is_copy(path: Path) -> bool:

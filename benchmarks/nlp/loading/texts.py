@@ -87,6 +87,17 @@ class Text:
         return files if tuple(self.columns) == ("text",) else (files, self.columns)
 
 
+class StrippedText(Text):
+    """A text whose lines lose their leading spaces too, for the runs that began so."""
+
+    def parts(self) -> Iterator[Part]:
+        for part in super().parts():
+            yield part._replace(text=part.text.lstrip(" ")) if part.begins else part
+
+    def state(self) -> object:
+        return "stripped", super().state()
+
+
 class WholeText(Text):
     """A text that is tokenized as one string, with all its white space. Each file and each row begins on a new line."""
 
@@ -114,6 +125,15 @@ class WholeText(Text):
 
     def state(self) -> object:
         return "whole", super().state()
+
+
+def as_tokenized(text: Text, data_version: int, legacy: Sequence[str]) -> Text:
+    """Return running text in the form in which a recipe with these keys tokenizes it: as a whole, or line by line."""
+    if data_version > 1:
+        return WholeText(text.paths, text.reader, text.remarks, text.columns)
+    if "stripped_lines" in legacy:
+        return StrippedText(text.paths, text.reader, text.remarks, text.columns)
+    return text
 
 
 def _column(path: Path, rows: tables.Rows) -> Iterator[str]:

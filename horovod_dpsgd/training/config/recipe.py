@@ -39,11 +39,13 @@ ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machin
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Epoch = Annotated[float, Field(ge=0, le=1e6)]
 Legacy = Literal[
+    "stripped_lines",  # with data_version 1, the lines of a text lose their leading spaces
     "set_wins",  # over a later option for the same key
     "class_folders_only",  # tables beside the class folders of images are ignored
     "unrecorded_splits",  # splits are found, and held out, by the rules of format 12
     "full_decoding",  # images are decoded at their full size
     "unbounded_evaluations",  # evaluations during the run read the whole held-out set
+    "format_13_layouts",  # data are found by the rules of format 13, unless those of format 12 apply
 ]
 
 

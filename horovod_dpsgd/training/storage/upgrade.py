@@ -50,8 +50,14 @@ def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
     unnumbered = max((number for key, number in FORMAT_BY_NEW_KEY.items() if key in keys), default=1)
     if (path.parent / "export/class-checksums.json").exists() and not any(path.parent.glob("export/preprocessing.*")):
         unnumbered = min(unnumbered, 10)  # a resume in format 12 has rewritten the recipe, but not these files
-    steps = {9: _recipe_to_9, 11: _recipe_to_11, 13: _recipe_to_13}
+    steps = {2: _recipe_to_2, 9: _recipe_to_9, 11: _recipe_to_11, 13: _recipe_to_13, 14: _recipe_to_14}
     return _apply(steps, {"format": unnumbered} | keys, path)
+
+
+def _recipe_to_2(keys: Keys) -> Keys:
+    if "local_steps" in keys:  # all but the earliest runs of format 1 have it
+        return keys
+    return _with_legacy(keys, "stripped_lines")
 
 
 def _recipe_to_9(keys: Keys) -> Keys:
@@ -66,6 +72,10 @@ def _recipe_to_13(keys: Keys) -> Keys:
     if keys.get("data_version") == 1:  # also if a later format has resumed the run
         keys = _with_legacy(keys, "set_wins")
     return {"fast_kernels": None} | _with_legacy(keys, "unrecorded_splits", "full_decoding", "unbounded_evaluations")
+
+
+def _recipe_to_14(keys: Keys) -> Keys:
+    return _with_legacy(keys, "format_13_layouts")
 
 
 def _with_legacy(keys: Keys, *names: str) -> Keys:

@@ -12,6 +12,7 @@ from benchmarks.asr import prepare
 from benchmarks.asr.loading import audio, corpora
 from benchmarks.asr.loading.commands import Excerpt
 from benchmarks.asr.loading.writing import PartWriter
+from benchmarks.common.loading import rules
 from horovod_dpsgd.errors import DataError
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -123,6 +124,19 @@ def test_an_interrupted_preparation_keeps_the_split_of_earlier_versions(tmp_path
     monkeypatch.setattr(audio, "prepare", lambda _output, parts, *_: parts)
     words = f"audio --train {data} --heldout-fraction 0.3 --output {tmp_path}/out".split()
     assert prepare.from_audio(prepare.parser().parse_args(words)) == begun
+
+
+def test_an_interrupted_preparation_keeps_the_tables_that_its_release_chose(tmp_path, monkeypatch):
+    tables = {"train.csv": "file,text\na.wav,go\nb.wav,stop\n", "dev.csv": "file,text,phones\nc.wav,no,N OW\n"}
+    data = write(tmp_path / "data", tables, "a.wav b.wav c.wav")
+    begun = corpora.find(data, None, None, rules=rules.FORMAT_13)
+    assert begun != corpora.find(data, None, None)
+    audio._check_same(tmp_path / "out/pieces", begun, audio.Settings())
+    monkeypatch.setattr(audio, "prepare", lambda _output, parts, *_: parts)
+    assert (
+        prepare.from_audio(prepare.parser().parse_args(f"audio --train {data} --output {tmp_path}/out".split()))
+        == begun
+    )
 
 
 def test_a_skipped_name_is_no_formula(tmp_path):

@@ -69,7 +69,7 @@ def test_images_in_no_class_folder_are_counted(tmp_path):
     some_images(tmp_path, "train/cat/0.png", "train/1.png", "train/2.JPG", "train/._2.JPG.png", "val/cat/0.png")
     (tmp_path / "train" / "notes.csv").touch()
     (line,) = layouts.find_parts(tmp_path)[0].remarks
-    assert line.startswith(f"{tmp_path}/train: left out 2 images in no class folder")
+    assert line.startswith(f"warning: {tmp_path}/train: left out 2 images in no class folder")
 
 
 def test_a_class_of_other_files_alone_says_which(tmp_path):

@@ -2,6 +2,7 @@
 
 import io
 import json
+import os
 import pickle
 import random
 from itertools import product
@@ -129,7 +130,8 @@ def test_a_lost_file_is_reported_and_not_replaced_by_its_namesake(data):
     (data / "train/00.png").unlink()
     train, _ = find(data)
     assert contents(train) == expected("train")[1:]
-    assert train.remarks == (f"{data}/train.csv: left out 1 rows without a file (00)",)
+    (line,) = train.remarks
+    assert line.startswith(f"warning: {data}/train.csv: left out 1 rows without a file (00); --set data_options.file_")
 
 
 def test_a_held_out_image_is_not_trained_on(data):
@@ -218,6 +220,38 @@ def test_a_run_without_a_record_keeps_the_rules_that_it_began_with(data, legacy,
     assert f"{data}/{source}" in layouts.find_parts(data, legacy=legacy)[1].source
 
 
+@pytest.mark.parametrize(
+    ("row", "age", "is_read"),
+    [("{id},{label},1", 60, True), ("{id},{label},1", -60, False), ("{id},kind{part},1", -60, True)],
+    ids=["there at the start", "written by the run", "copied, with classes that no folder has"],
+)
+def test_a_run_that_takes_any_table_skips_only_its_own_predictions(data, tmp_path, row, age, is_read):
+    append(tmp_path / "run/config.yaml", b"")
+    write(data, "{label}/{id}.png", "classes.csv", "file,class,probability", row)
+    written = (tmp_path / "run/config.yaml").stat().st_mtime - age
+    os.utime(data / "classes.csv", (written, written))
+    train, _ = layouts.find_parts(data, legacy=["unrecorded_splits"], run=tmp_path / "run")
+    assert train.tables == (("classes.csv",) if is_read else ())
+
+
+def test_numbered_classes_have_their_names_in_every_split_unless_the_column_is_named(data):
+    write(data, "{split}/kind{part}/{id}.png", "{split}.csv", "file,label", "{id},{part}")
+    names = ("kind0", "kind1", "kind2")
+    train, heldout = find(data)
+    assert train.classes == find(data, manifests=list(train.tables))[0].classes == names
+    for place in (data, data / "val.csv"):
+        assert contents(layouts.read_split(place, None, names)) == contents(heldout)
+        assert layouts.read_split(place, None, "012").labels.tolist() == heldout.labels.tolist()
+    assert find(data, label_column="label")[0].classes == ("0", "1", "2")
+
+
+def test_a_table_that_does_not_fit_the_validation_folders_is_named(data):
+    write(data, "{split}/{label}/{id}.png")
+    append(data / "train.csv", b"file,label\n000,fox\n001,fox\n002,deer\n003,deer\n")
+    line = error_line(DataError, find, data)
+    assert "train.csv" in line and "data_options.manifests" in line
+
+
 def test_each_name_gives_its_own_split(data):
     names = ["train", "holdout", "test", "test2"]
     append(data / "table/labels.csv", b"file,label,split\n")
@@ -285,7 +319,7 @@ def test_what_people_leave_in_a_data_folder_changes_nothing(tmp_path, layout, so
         ("labels.csv", "file,label", "{id},kind{part}", True),
         ("labels_old.csv", "file,label", "{id},kind{part}", False),
         ("labels.csv", "ClassId,Name", "{part},kind{part}", False),
-        ("test.csv", "file,label,predicted", "{id},{label},car", False),
+        ("labels.csv", "file,label,predicted", "{id},kind{part},car", True),
         ("metadata.csv", "file,width", "{id},4", False),
         ("train.csv", "file,label,class", "{id},a,b", False),
         ("annotations.csv", "file,label", "{id},wheel\n{id},door", False),

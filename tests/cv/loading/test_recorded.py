@@ -90,7 +90,7 @@ def test_other_images_of_the_same_names_are_other_data(start, tmp_path, capsys):
     assert evaluate(run, "--split=train")["samples"] == len(training)
 
 
-def test_the_named_table_is_scored_and_predictions_are_not(start):
+def test_the_named_table_is_scored_and_predictions_only_if_named(start, capsys):
     data, run, _ = start(LAYOUTS["splits"])
     assert "--data-dir" in refusal(evaluate, run, "--split=test")
     append(data / "test_images/new.png", png(200))
@@ -100,7 +100,8 @@ def test_the_named_table_is_scored_and_predictions_are_not(start):
     predict(run, data / "val", "--output", data / "val/labels.csv")
     for words in ["--split=val"], ["--data-dir", data / "val"]:
         assert evaluate(run, *words)["loss"] == pytest.approx(read_result(run)["heldout"]["loss"])
-    assert "predictions" in refusal(evaluate, run, "--data-dir", data / "val/labels.csv")
+    assert evaluate(run, "--data-dir", data / "val/labels.csv")["error_percent"] == 0
+    assert f"warning: the labels in {data}/val/labels.csv are predictions" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("names", ["201", "2x0", "x2y0"])

@@ -292,7 +292,7 @@ def test_parquet_files_that_are_missing_are_named(tmp_path, capsys, checksum):
     found = corpora.find("text", tmp_path, "valid", may_fetch=True)
     assert lines_in(found.train) == [f"train/{number}-of-00003{checksum}.parquet" for number in range(2)]
     first = tmp_path / "train" / f"0-of-00003{checksum}.parquet"
-    assert capsys.readouterr().err == f"2 of 3 files exist, and are used: {first}, ...\n"
+    assert capsys.readouterr().err == f"warning: 2 of 3 files exist, and are used: {first}, ...\n"
 
 
 def test_parquet_files_without_pyarrow_are_an_error_line(tmp_path, monkeypatch):
@@ -408,7 +408,8 @@ def test_an_encoded_text_gives_way_to_its_original_or_gets_a_warning(text, capsy
     raw = (text / "train.txt").rename(text / "train.txt.raw")
     (text / "train.txt").write_text("\n".join(map(encoded, lines("train"))))
     assert corpora.find("text", text, "valid", may_fetch=True).train.paths == (raw,)
-    assert capsys.readouterr().err == f"{text}/train.txt holds {code}, not text: train.txt.raw is used\n"
+    (line,) = capsys.readouterr().err.splitlines()
+    assert line.startswith(f"warning: {text}/train.txt holds {code}, not text: train.txt.raw is used; --data-dir")
     raw.unlink()
     corpora.find("text", text, "valid", may_fetch=True)
     assert capsys.readouterr().err.startswith(f"warning: {text}/train.txt holds {code}")

@@ -123,7 +123,8 @@ def test_the_files_that_are_read_are_listed_with_their_rows_and_the_others_are_n
     files = {"train-0.csv": as_csv(ROWS[:2]), "train-1.csv": as_csv(ROWS[2:]), "all.csv": as_csv()}
     remarks = load(tmp_path, files | {"dev/2/a.txt": "calm", "dev/2/b.txt": "sea", "dev/10/a.txt": "gale"})[3]
     assert [remark.replace(f"{tmp_path}/", "") for remark in remarks] == [
-        "not read: all.csv",
+        "warning: not read: all.csv; to train on several files, move them into a folder train, or pass a single one as "
+        "--data-dir",
         "train: read train-0.csv (2 rows), train-1.csv (3 rows)",
         "valid: read dev/10 (1 files), dev/2 (2 files)",
     ]
