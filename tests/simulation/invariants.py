@@ -400,6 +400,25 @@ def bad_weights_stay_out(job):
             roles = sorted({role for time, role in uses if start.time < time < end})
             report = f"{script} has {start.model.training:.0f} steps of training at step {start.step}"
             yield not roles, f"{report} and the error {start.model.error:.2f}, but is {' and '.join(roles)}"
+        for block in script.blocks:
+            if block.is_first and list(block.means[0].inputs) == [script] and _lacks_an_average(job, script, block):
+                training = block.inside.model.training
+                yield False, f"{script} writes step {block.inside.step} with {training:.0f} steps of its own training"
+
+
+def _lacks_an_average(job, script, block):
+    """Return whether a step has taken a learner far beyond its training, and only its own updates have followed."""
+    steps = [step for step in script.steps if step.after.time <= block.before.time]
+    for updates, step in enumerate(reversed(steps)):
+        if _missed(step) > FAR_BEHIND + AGING and not job.plan.is_compressed:
+            return abs(block.inside.model.training - step.after.model.training - updates) < 0.01
+    return False
+
+
+def _missed(step):
+    """Return by how many more steps a learner is ahead of its training after this step than before it."""
+    lead_before = max(0, step.before.step - step.before.model.training)
+    return step.after.step - step.after.model.training - lead_before
 
 
 def _times_with_bad_weights(job, script):
@@ -412,12 +431,11 @@ def _times_with_bad_weights(job, script):
     means = [mean.time for mean in job.history.means if mean.script is script and script not in mean.inputs]
     for step in script.steps:
         before, after = step.before, step.after
-        missed = (after.step - after.model.training) - max(0, before.step - before.model.training)
         is_apart = any(each.keeps_exchanges and before.time <= each.state.time <= after.time for each in handovers)
         is_exempt = is_apart or job.plan.is_compressed or _has_new_weights(job, script, step)
         if after.model.has_diverged:
             yield after, min((time for time in repairs if time > after.time), default=math.inf)
-        elif missed > FAR_BEHIND + AGING and not is_exempt:
+        elif _missed(step) > FAR_BEHIND + AGING and not is_exempt:
             yield after, min((time for time in repairs + means if time > after.time), default=math.inf)
 
 

@@ -220,12 +220,12 @@ BUGS = {
         "training_finds_the_optimum",
         "an_asynchronous_job_without_faults_restarts_nobody",
     ),
-    "forgotten_donor": Bug(
-        "job.elastic.network:Network.furthest_step",
-        "self._lost_steps[self.status.run_id]",
-        "0",
+    "forgotten_reunion": Bug(
+        "gossip.async_pairs.elastic_pairs:PairLinks.judge_reunion",
+        "self._network.found_ahead",
+        "{}",
         "bad_weights_stay_out",
-        "a_learner_that_is_cut_off_while_it_catches_up_is_not_averaged_with",
+        "a_learner_that_has_returned_does_not_write_if_it_is_left_alone_in_the_last_mean",
     ),
     "unequal_shares": Bug(
         "job.elastic.swap:Swap.wait",

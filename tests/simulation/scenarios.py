@@ -396,10 +396,40 @@ def a_learner_that_has_stood_still_in_a_partition_gets_new_weights(job):
     assert not restarts(job) and has_most_training(job)
 
 
-@scenario(fault("partition", "batch", count=5, victim="other", seconds=4), **FAST_PAIR | {"step_seconds": (0.04, 0.3)})
+# A slow learner is cut off, and returns when the other is more than 40 steps ahead
+UNEQUAL_PAIR = FAST_PAIR | {"step_seconds": (0.04, 0.3)}
+SLOW_ONE_CUT_OFF = fault("partition", "batch", count=5, victim="other", seconds=4)
+
+
+@scenario(SLOW_ONE_CUT_OFF, **UNEQUAL_PAIR)
 def a_learner_that_has_trained_in_a_partition_keeps_its_batches(job):
     handovers = [each for each in job.history.handovers if each.state.step]
     assert [(each.keeps_exchanges, each.has_weights) for each in handovers] == [(True, False)]
+
+
+@scenario(SLOW_ONE_CUT_OFF, fault("hang", "last block", victim="same", seconds=3), **UNEQUAL_PAIR | {"steps": 48})
+def a_learner_that_returns_in_the_last_block_leaves_the_result_alone(job):
+    assert [script.membership.place for script in final_writers(job)] == [0] and runs(job) == 1 and not restarts(job)
+
+
+@scenario(SLOW_ONE_CUT_OFF, fault("kill", "catch-up", victim="other"), **UNEQUAL_PAIR | {"steps": 80})
+def a_learner_that_returns_to_a_dying_one_repeats_the_missed_steps(job):
+    assert runs(job) == 2 and restarts(job) == 1
+
+
+NO_AVERAGE = fault("busy worker", "catch-up", victim="same", seconds=9)
+
+
+@scenario(SLOW_ONE_CUT_OFF, NO_AVERAGE, fault("kill", "catch-up", delay=0.2, victim="other"),
+          **UNEQUAL_PAIR | {"steps": 80, "checkpoint_every": 40})  # fmt: skip
+def a_learner_that_has_returned_resumes_from_the_checkpoint_if_it_is_left_alone_before_an_average(job):
+    assert restarts(job) == 2 and final_writers(job)[-1].entry.step >= job.plan.checkpoint_every
+
+
+@scenario(SLOW_ONE_CUT_OFF, NO_AVERAGE, fault("kill", "last mean", count=2, delay=0.1, victim="other"),
+          **UNEQUAL_PAIR | {"steps": 70, "saves_in_loop": True})  # fmt: skip
+def a_learner_that_has_returned_does_not_write_if_it_is_left_alone_in_the_last_mean(job):
+    assert repeats_last_steps(job)
 
 
 LONG_BLOCK = fault("hang", "block", seconds=5)

@@ -92,6 +92,7 @@ class SimulatedNetwork:
         self.job, self.status, self.peers, self.handlers = job, status, {}, {}
         self.changed, self.options = threading.RLock(), SimpleNamespace(places=job.places, quorum=1, done=None)
         self.averaged_at = []
+        self.found_ahead = {}
 
     def note(self, **changes):
         self.status = self.status._replace(**changes)

@@ -135,10 +135,15 @@ class ElasticPairs:
         """Call it when the learner has got the job's current weights."""
         if self._links:
             self._links.begin_absence()
+            self._links.end_reunion()
 
     def judge_absence(self) -> None:
         """See `PairLinks.judge_absence`. Only the leader calls it."""
         cast(PairLinks, self._links).judge_absence()
+
+    def judge_reunion(self) -> None:
+        """See `PairLinks.judge_reunion`. Only the leader calls it."""
+        cast(PairLinks, self._links).judge_reunion()
 
     def begin(self, partner: int | None) -> None:
         """Set the partner whom this learner asks at the end of this step, or None."""
@@ -248,6 +253,22 @@ class PairLinks(PairProtocol[Process]):
             missed = self._network.furthest_step() - step
             if missed > self._network.tolerances.absence and time.monotonic() > since + SHORTEST_ABSENCE:
                 self._health.note_outdated(step)
+        self.judge_reunion()
+
+    def judge_reunion(self) -> None:
+        """Mark the weights as outdated if the learners that were found far ahead are gone before the first average.
+
+        A learner that returns from a partition counts the others' batches at once, but only averages bring it that
+        training. Without any, its weights would pass for those of a step that they are far from.
+        """
+        with self._network.changed:
+            ahead = self._network.found_ahead
+            if ahead and not any(peer.status.born in ahead for peer in self._network.training().values()):
+                self._health.note_outdated(min(ahead.values()))
+
+    def end_reunion(self) -> None:
+        with self._network.changed:
+            self._network.found_ahead.clear()
 
     def resume(self) -> None:
         """End an absence, and answer partners again if the weights are still good."""
@@ -458,6 +479,7 @@ class PairLinks(PairProtocol[Process]):
 
     def _correct(self, header: Header, own: Sent, payload: Tensor) -> None:
         super()._correct(header, own, payload)
+        self.end_reunion()
         self._network.note_average(self.coding.codec(header["coding"]).distance(own.payload, payload))
 
 

@@ -144,6 +144,15 @@ class Lifecycle:
     def _finished(self) -> list[Peer]:
         return [peer for peer in self._known.values() if peer.status.stage >= Stage.FINISHED]
 
+    def note_finished(self) -> None:
+        """Add the learners of this run that have finished while this one was away from them, and are linked again."""
+        with self._network.changed:
+            for peer in self._network.peers.values():
+                status = peer.status
+                is_related = status.run_id == self._network.status.run_id
+                if is_related and status.stage >= Stage.FINISHED and status.place is not None:
+                    self._known[status.place] = peer
+
     def has_first_finished(self) -> bool:
         return any(peer.status.is_first for peer in self._finished())
 

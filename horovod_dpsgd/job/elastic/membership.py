@@ -323,13 +323,17 @@ class Membership:
 
         If all have diverged, that is the job's result. Outdated weights are as good as a checkpoint of their own step,
         so they begin a new run there, unless another learner has a later checkpoint. That run is never averaged with
-        the old one. In any other case this learner exits.
+        the old one. If the first learner has finished, its result stands. In any other case this learner exits.
         """
         network = self.network
         lifecycle = self.lifecycle
         with network.changed:
             own = network.status
-            if own.has_good_weights or self.wait_for_donors() or lifecycle.has_first_finished():
+            if own.has_good_weights or self.wait_for_donors():
+                return False
+            self._exit_if_ended()
+            lifecycle.note_finished()
+            if lifecycle.has_first_finished():
                 return False
             if lifecycle.have_all_diverged():
                 return True

@@ -43,6 +43,8 @@ class Network(Discovery):
     """This learner's links. The network's thread keeps them up until `leave` or `close`.
 
     has_reunited: whether a link to a learner that trains was made while this one trained.
+    found_ahead: the learners of its run that were far ahead when a link to them was made while this one trained. Maps
+        their start times to its own step then. An asynchronous learner clears it when it has a share of their weights.
     was_suspended: whether this process was paused for so long that others may have dropped it.
     suspended_at: its step when that last happened. parted_at: its step when it last lost a learner that had trained.
     saving_what: which checkpoint this learner's means are for; empty if they are the script's.
@@ -57,6 +59,7 @@ class Network(Discovery):
     def __init__(self, options: Options) -> None:
         super().__init__(options)
         self.has_reunited = self.was_suspended = False
+        self.found_ahead: dict[int, int] = {}
         self.saving_what = ""
         self.parted_at = 0
         self._awake_at = time.clock_gettime(time.CLOCK_BOOTTIME)
@@ -380,7 +383,8 @@ class Network(Discovery):
             if peer.address in self.peers:  # the other side has found that link broken
                 self.peers[peer.address].link.interrupt()
             self.peers[peer.address] = peer
-            self.has_reunited |= peer.trains and self.status.stage == Stage.TRAINING
+            if self.status.stage == Stage.TRAINING:
+                self._note_reunion(peer)
             self._adopt_news(peer.status)
             self._send_status(peer)
             self.changed.notify_all()
@@ -403,6 +407,12 @@ class Network(Discovery):
                     del self.peers[peer.address]
                 peer.link.used.set()
                 self.changed.notify_all()
+
+    def _note_reunion(self, peer: Peer) -> None:
+        own = self.status
+        self.has_reunited |= peer.trains
+        if peer.status.run_id == own.run_id and peer.status.step > own.step + self.tolerances.absence:
+            self.found_ahead.setdefault(peer.status.born, own.step)
 
     async def _keep_urgent(self, peer: Peer, link: Link) -> None:
         if self.peers.get(peer.address) is not peer:

@@ -123,10 +123,18 @@ class AsynchronousRun(ElasticRun):
             state = self._leader.call(lambda membership: membership.network.status.weights)
         keeps_mean = state == WeightState.OUTDATED and schedule_free.is_training(self.algorithm.optimizer) is None
         with mean.averaged(self.participant, others, keeps_mean):
-            if keeps_mean and self._leader.call(lambda membership: membership.lifecycle.has_good_mean):
+            is_good = self._leader.call(self._judge_mean)
+            if keeps_mean and is_good:
                 self._accept_weights()
                 self._exchange.note_current()
             yield
+
+    def _judge_mean(self, membership: Membership) -> bool:
+        """Return whether the mean is one of good weights. This learner's may have become outdated while it waited."""
+        if membership.averaged_with == [membership.place]:
+            self._exchange.judge_reunion()
+            membership.lifecycle.has_good_mean &= membership.network.status.has_good_weights
+        return membership.lifecycle.has_good_mean
 
     # Joining
 

@@ -142,7 +142,8 @@ class Joining:
     def catch_up(self, needs_state: bool, has_trained_apart: bool) -> bool:
         """Go to the job's step, or stay at that of the weights if the job dies. Returns whether the weights are kept.
 
-        has_trained_apart: whether the weights hold batches that the job lacks, and so are kept at any age.
+        has_trained_apart: whether the weights hold batches that the job lacks. They are then kept at any age, unless
+            nobody is left to average them with.
         """
         learner = self._learner
         algorithm = self._algorithm
@@ -152,7 +153,7 @@ class Joining:
         job = self._fetch(PROGRESS)
         while needs_state and job and job["step"] < algorithm.step:  # no learner's step may go back
             job = self._fetch(PROGRESS)
-        has_trained_apart &= self._has_good_weights()
+        has_trained_apart &= bool(job) and self._has_good_weights()
         for _ in range(0 if has_trained_apart else MAX_REFRESHES):
             job_step = job["step"] if job else self._leader.call(lambda membership: membership.network.furthest_step())
             if self._is_worth_refreshing(job_step - algorithm.step, self.stale):
