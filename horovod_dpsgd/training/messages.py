@@ -37,8 +37,8 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
     remark = batch_norm.remark(state.model, recipe, state.learners.size)
     if remark:
         lines.append(remark)
-    if recipe.device == "cuda" and not recipe.amp and not state.step and kernels.gains_from_amp():
-        lines.append("this GPU has tensor cores for bfloat16: --amp makes most models faster, and saves memory")
+    if recipe.device == "cuda":
+        lines += _remarks_on_amp(state)
     if recipe.compile:
         lines.append("the first step compiles the model, which may take minutes")
     if state.samples_before != task.samples:
@@ -46,6 +46,19 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
     start = f"resuming after step {state.step}{coordinator.resume_remark}" if state.step else "starting at step 0"
     lines.append(f"{start}; {_checkpoints(state)}; {_how_to_resume(state)}")
     return "\n".join([*lines, coordinator.how_to_stop()])
+
+
+def _remarks_on_amp(state: RunState) -> list[str]:
+    """Return a warning if `--amp` slows this GPU down, or advise it to a new run if it would help."""
+    gains = kernels.gains_from_amp()
+    if state.recipe.amp and not gains:
+        return [
+            "warning: this GPU has no tensor cores for bfloat16, so --amp gives convolutions and attention much "
+            "slower kernels: train without it"
+        ]
+    if gains and not state.recipe.amp and not state.step:
+        return ["this GPU has tensor cores for bfloat16: --amp makes most models faster, and saves memory"]
+    return []
 
 
 def _training(state: RunState, coordinator: Coordinator) -> str:

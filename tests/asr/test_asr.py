@@ -54,6 +54,36 @@ def test_logits_are_those_of_pytorch_s_modules_one_after_the_other():
     torch.testing.assert_close(model(frames), expected @ model.output.weight.T + model.output.bias)
 
 
+@pytest.mark.parametrize("given", [torch.float16, torch.bfloat16])
+def test_under_amp_small_gradients_reach_the_lstm_whichever_type_pytorch_gives_it(monkeypatch, given):
+    plain_lstm = torch._VF.lstm
+    types = []
+
+    def autocast_lstm(frames, states, weights, *options):
+        types.append(given if torch.is_autocast_enabled("cpu") else torch.float32)
+        states = [state.to(types[-1]) for state in states]
+        weights = [weight.to(types[-1]) for weight in weights]
+        with torch.autocast("cpu", enabled=False):
+            return plain_lstm(frames.to(types[-1]), states, weights, *options)
+
+    def gradient(amp):
+        with torch.autocast("cpu", torch.bfloat16, enabled=amp):
+            loss = 1e-9 * model(frames).sum()
+        return torch.autograd.grad(loss, model.lstm.weight_ih_l0)[0]
+
+    monkeypatch.setattr(torch._VF, "lstm", autocast_lstm, raising=False)
+    monkeypatch.setattr(torch.backends.mkldnn, "enabled", False)  # it lacks 16-bit LSTMs on many CPUs
+    monkeypatch.setattr("benchmarks.asr.model._gets_float16", {})
+    torch.manual_seed(0)
+    model = AcousticModel(5, 7, 2, 6, 3)
+    frames = torch.randn(4, 9, 5)
+    random_state = torch.get_rng_state()
+    exact = gradient(amp=False)
+    assert (gradient(amp=True) - exact).norm() < 0.05 * exact.norm()
+    assert (types[-1] == torch.bfloat16) == (given == torch.bfloat16), "only float16 is avoided"
+    assert torch.equal(torch.get_rng_state(), random_state)
+
+
 def test_stacked_frames_are_one_step_of_a_wider_model():
     model, wide, frames = AcousticModel(5, 7, 1, 6, stack=3), AcousticModel(15, 21, 1, 6), torch.randn(4, 9, 5)
     wide.load_state_dict(model.state_dict())

@@ -1,11 +1,13 @@
-"""Apply the recipe key `fast_kernels`: TF32 for matrix products and convolutions, and cuDNN's autotuner."""
+"""Set and check the precision of GPU kernels: the recipe keys `fast_kernels` (TF32, cuDNN's autotuner) and `amp`."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import torch
+from torch import Tensor, nn
 from torch.backends import cudnn
 from torch.backends.cuda import matmul
+from torch.utils._pytree import tree_leaves
 
 _has_enabled_tf32 = False
 
@@ -27,16 +29,48 @@ def full_precision() -> Iterator[None]:
     if not _has_enabled_tf32:
         yield
         return
-    of_convolutions = cudnn.allow_tf32
-    cudnn.allow_tf32 = False
-    matmul.allow_tf32 = False
+    with _cudnn_without_tf32():
+        matmul.allow_tf32 = False
+        try:
+            yield
+        finally:
+            matmul.allow_tf32 = True
+
+
+@contextmanager
+def _cudnn_without_tf32() -> Iterator[None]:
+    """Since PyTorch 2.9 each kind of operator has its own precision, and reading `allow_tf32` raises if they differ."""
+    operators = [getattr(cudnn, name) for name in ("conv", "rnn")] if hasattr(cudnn, "conv") else []
+    precisions = [operator.fp32_precision for operator in operators]
+    was_allowed = "tf32" in precisions if operators else cudnn.allow_tf32
+    cudnn.allow_tf32 = False  # this sets both interfaces, and PyTorch's own code still reads the older one
     try:
         yield
     finally:
-        cudnn.allow_tf32 = of_convolutions
-        matmul.allow_tf32 = True
+        cudnn.allow_tf32 = was_allowed
+        for operator, precision in zip(operators, precisions, strict=True):
+            operator.fp32_precision = precision
 
 
 def gains_from_amp() -> bool:
     """Return whether the current GPU has tensor cores for bfloat16, as those since the A100 do."""
     return torch.cuda.get_device_capability() >= (8, 0)
+
+
+def check_recurrent_layers(model: nn.Module, warn: Callable[[str], None]) -> None:
+    """Warn in the first training step if autocast gives a recurrent layer float16, as PyTorch 2.10 does on a GPU.
+
+    Only the layer's output can tell, since the model may turn autocast off around it.
+    """
+
+    def check(layer: nn.Module, _inputs: object, outputs: object) -> None:
+        if not layer.training or layer not in hooks:  # a copy of the model has the hook too
+            return
+        hooks.pop(layer).remove()
+        if any(isinstance(leaf, Tensor) and leaf.dtype == torch.float16 for leaf in tree_leaves(outputs)):
+            warn(
+                f"with --amp this PyTorch runs the model's {type(layer).__name__} in float16, in which small gradients "
+                'vanish: train without --amp, or call the layer under torch.autocast("cuda", enabled=False)'
+            )
+
+    hooks = {layer: layer.register_forward_hook(check) for layer in model.modules() if isinstance(layer, nn.RNNBase)}

@@ -20,8 +20,9 @@ from horovod_dpsgd.training.config import job_recipe
 from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.startup import batch_norm, device
+from horovod_dpsgd.training.startup import batch_norm, device, kernels
 from horovod_dpsgd.training.startup.consistency import check_consistency
+from horovod_dpsgd.training.startup.task_checks import warn_once
 from horovod_dpsgd.training.storage import best_model, checkpoint, run_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
@@ -62,6 +63,8 @@ def prepare(
                 ranks.by_first(partial(run_folder.write_task, folder, task))
             return None
     trainer = Trainer(recipe, task, learners, folder, manifest, requests)
+    if recipe.amp:
+        kernels.check_recurrent_layers(trainer.model, warn_once)
     if leader:
         job_recipe.share(leader, recipe)  # now that it is settled
     else:
