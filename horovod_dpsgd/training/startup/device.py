@@ -2,6 +2,7 @@
 
 import gc
 import os
+import re
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Literal, cast
@@ -17,6 +18,8 @@ from horovod_dpsgd.training.startup import kernels, trial_step
 from horovod_dpsgd.training.task import Task
 
 Device = Literal["cpu", "cuda"]
+# In the words of PyTorch, CUDA, cuBLAS and cuDNN. The last is what remains if no convolution gets its workspace
+LACK_OF_MEMORY = re.compile("OutOfMemoryError|out of memory|ALLOC(ATION)?_FAILED|unable to find an engine")
 
 
 def select(wanted: str, learners: Learners, trial: Callable[[], str | None], may_share: bool = False) -> Device:
@@ -87,7 +90,7 @@ def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
     kernels.configure(recipe.fast_kernels)
     failure = failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners)
     if failure:
-        if "OutOfMemoryError" in failure and not recipe.auto_accumulate:
+        if LACK_OF_MEMORY.search(failure) and not recipe.auto_accumulate:
             return f"{failure}. A larger value of accumulate may fit"
         return failure
     accumulate = max(ranks.gather(needed[0]))

@@ -29,7 +29,8 @@ def least_accumulate(recipe: Recipe, task: Task, ranks: int) -> int:
     evaluate(model, task, shards=1 if recipe.eval_own else ranks)
     most = samples if recipe.auto_accumulate else recipe.accumulate
     for accumulate in (parts for parts in range(recipe.accumulate, most) if samples % parts == 0):
-        with suppress(torch.cuda.OutOfMemoryError):
+        # cuDNN and cuBLAS report a lack of memory as a plain RuntimeError. One with another cause recurs below
+        with suppress(RuntimeError):
             _step(network, task, split(batch, accumulate), recipe.amp, MARGIN)
             return accumulate
         gc.collect()

@@ -37,6 +37,8 @@ class Overfits(Task):
             batch[0].numpy()
         limits = os.environ.get("MICRO_BATCHES")
         if limits and batch[0].is_cuda and len(batch[0]) > int(limits.split(",")[dpsgd.rank()]):
+            if dpsgd.rank() == 0:  # cuDNN is the first to find this GPU full
+                raise RuntimeError("GET was unable to find an engine to execute this computation")
             raise torch.cuda.OutOfMemoryError("CUDA out of memory")
         offset = 2 * dpsgd.rank() + 1 - dpsgd.size() if os.environ.get("SPREAD") else 0
         return (model(batch[0]) + offset - 4).square().mean() / 2
