@@ -33,6 +33,7 @@ FREE = LENGTHS | WATCHING | {
     "format", "data_dir", "accumulate", "auto_accumulate", "fast_kernels", "stall_timeout", "slow_learner", "jitter",
 }  # fmt: skip
 FREE_OPTIONS = {"data_options": "workers", "model_options": "activation_checkpointing"}
+LARGE_RANK_BATCH = 128  # from here on, rounding to a multiple of 8 changes a batch by at most 3 %
 ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machine
 
 
@@ -278,7 +279,11 @@ class Recipe(BaseModel):
         """
         if self.min_rank_batch:
             parts = 1 if self.auto_accumulate else self.accumulate
-            wanted = max(math.floor(self.batch_size / ranks / parts + 0.5), math.ceil(self.min_rank_batch / parts))
+            share = self.batch_size / ranks / parts
+            unit = 1
+            if self.auto_accumulate and self.batch_size % ranks and share >= LARGE_RANK_BATCH:
+                unit = 8  # or it could be a prime, whose only micro-batches are single samples
+            wanted = max(unit * math.floor(share / unit + 0.5), math.ceil(self.min_rank_batch / parts))
             self.batch_size = ranks * parts * max(1, int(min(wanted, samples / ranks / parts)))
             self.min_rank_batch = None  # the run keeps this batch, also on another number of ranks
         if self.auto_accumulate:

@@ -31,10 +31,22 @@ def test_every_built_in_recipe_fits_any_number_of_ranks_and_resumes_so(path, tmp
     keys = yaml.safe_load(path.read_text())
     for ranks in (1, 3, 6, 16, 64):
         recipe = settled(f"--recipe {path.stem}", ranks, path.parent)
-        assert abs(recipe.batch_size - max(keys["batch_size"], ranks * keys["min_rank_batch"])) <= ranks / 2
+        wanted = max(keys["batch_size"], ranks * keys["min_rank_batch"])
+        unit = 8 if wanted % ranks and wanted / ranks >= 128 else 1
+        assert recipe.batch_size % (unit * ranks) == 0
+        assert abs(recipe.batch_size - wanted) <= unit * ranks / 2
         (tmp_path / "config.yaml").write_text(recipe.text())
         resumed = settled(f"--recipe {path.stem} --output {tmp_path} --resume", 1, path.parent)
         assert resumed.text() == recipe.text()
+
+
+def test_a_rounded_batch_has_micro_batches_but_a_stored_prime_is_kept(tmp_path):
+    recipe = settled("--recipe imagenet", 12)
+    assert recipe.batch_size == 12 * 680
+    recipe.batch_size = 12 * 683
+    (tmp_path / "config.yaml").write_text(recipe.text())
+    assert settled(f"--recipe imagenet --output {tmp_path} --resume", 12).batch_size == 12 * 683
+    assert settled("--recipe mnist", 16).batch_size == 2000
 
 
 @pytest.mark.parametrize("typed", ["--batch-size 2000", "--set batch_size=2000"])
