@@ -6,6 +6,7 @@ import shutil
 import sys
 from multiprocessing.context import ForkServerContext
 
+from horovod_dpsgd.job import hardware
 from horovod_dpsgd.system import cgroups, machine
 from horovod_dpsgd.system.processes import environment_local_size
 
@@ -18,14 +19,27 @@ CPU_SHARE = {"cuda": 1.0, "cpu": 0.25}  # of a rank's cores. Without a GPU, the 
 
 def default_workers(device: str, batch_bytes: int, ahead: int) -> int:
     """Return how many workers fit this rank's cores and memory, if each prefetches `ahead` batches."""
+    return int(min(_limits(device, batch_bytes, ahead).values()))
+
+
+def tightest_limit(device: str, batch_bytes: int, ahead: int) -> str:
+    """Return the name of what keeps `default_workers` from being larger."""
+    limits = _limits(device, batch_bytes, ahead)
+    return min(limits, key=limits.__getitem__)
+
+
+def _limits(device: str, batch_bytes: int, ahead: int) -> dict[str, float]:
+    """Return how many workers each resource allows."""
     ranks = int(os.environ.get("LOCAL_WORLD_SIZE", environment_local_size()))
-    of_host = min([os.cpu_count() or 1, *cgroups.cpu_quotas().values()])
-    cpus = min(cgroups.cpus(), of_host / ranks)  # the launcher may have bound the rank to fewer
-    by_memory = min(machine.free_memory(), cgroups.free_memory()) / (WORKER_BYTES + (ahead + 1) * batch_bytes)
+    memory = min(machine.free_memory(), cgroups.free_memory())
     # Batches pass through shared memory, of which a container may have only 64 MB
     shared_memory = shutil.disk_usage("/dev/shm").free if os.path.isdir("/dev/shm") else 0
-    fitting = MEMORY_SHARE * min(by_memory, shared_memory / (ahead * batch_bytes)) / ranks
-    return int(min(CPU_SHARE[device] * cpus, fitting, MAX_WORKERS))
+    return {
+        "a rank's CPU cores": CPU_SHARE[device] * hardware.own_cpus(ranks),
+        "the free memory": MEMORY_SHARE * memory / ranks / (WORKER_BYTES + (ahead + 1) * batch_bytes),
+        "the free space in /dev/shm": MEMORY_SHARE * shared_memory / ranks / (ahead * batch_bytes),
+        "the default maximum": MAX_WORKERS,
+    }
 
 
 def worker_context() -> ForkServerContext:

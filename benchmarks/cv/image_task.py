@@ -19,7 +19,7 @@ from benchmarks.common import interim
 from benchmarks.common.loading.data_record import DataRecord, count_among
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.common.wording import abridged
-from benchmarks.common.workers import default_workers
+from benchmarks.common.workers import default_workers, tightest_limit
 from benchmarks.cv import models
 from benchmarks.cv.exporting import ImageExport
 from benchmarks.cv.loading import in_memory, recorded
@@ -79,6 +79,7 @@ class ImageTask(Task):
     own_network: OwnNetwork | None = None  # if the model is FILE.py:NAME
     saved_adapter: Path | None = None  # the folder with the LoRA configuration of a resumed run
     heldout_files: ImageFiles | None = None
+    _loading: Sequence[str] = ()  # lines for the user about how images on disk are read
     _class_checksums: Sequence[int | None] = ()
     _unrecorded: DataSetFiles | None = None  # the files that were found, if the run has no data record yet
 
@@ -155,6 +156,8 @@ class ImageTask(Task):
         if not self._unrecorded:
             log.info("the run keeps the images and labels that it began with; --init-from starts one on newer data")
         log.info("%d classes: %s", self.classes, abridged(self.class_names or range(self.classes), 10))
+        for line in self._loading:
+            log.info(line)
         for line in remarks:
             log.warning(line)
 
@@ -242,13 +245,26 @@ class ImageTask(Task):
         # Asynchronous learners share a batch counter, so a slow one holds back the batches that it prefetches.
         prefetch = 1 if ALGORITHMS[recipe.algo].asynchronous else 2
         workers = self.options.workers
+        limit = "data_options.workers"
         if workers is None:
-            ranks = environment_size()
-            batch_size = math.ceil(recipe.batch_size / ranks) if part == "train" else self._evaluation_batch
-            batch_bytes = batch_size * self.channels * self.size**2
-            batches = math.ceil(len(files.labels) / ranks / batch_size)
-            workers = min(default_workers(recipe.device, batch_bytes, prefetch), batches)
+            workers, limit = self._choose_workers(len(files.labels), part, prefetch)
+        if part == "train":
+            lines = [f"DataLoader workers for each rank: {workers}, limited by {limit}"]
+            if isinstance(views, ReducedViews):
+                lines.append(views.cache.describe())
+            self._loading = lines
         return OnDiskImages(files, views, workers, prefetch, pin=recipe.device == "cuda")
+
+    def _choose_workers(self, images: int, part: str, prefetch: int) -> tuple[int, str]:
+        """Return the default number of workers, and what limits it."""
+        ranks = environment_size()
+        batch_size = math.ceil(self.recipe.batch_size / ranks) if part == "train" else self._evaluation_batch
+        batch_bytes = batch_size * self.channels * self.size**2
+        batches = math.ceil(images / ranks / batch_size)
+        workers = default_workers(self.recipe.device, batch_bytes, prefetch)
+        if batches < workers:
+            return batches, "the batches in an epoch"
+        return workers, tightest_limit(self.recipe.device, batch_bytes, prefetch)
 
     def _augmentation(self, data_set: DataSet) -> CropAndFlip:
         if self.options.flips is None:

@@ -13,6 +13,8 @@ log = logging.getLogger(__name__)
 
 SIBLINGS = "/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list"  # the CPUs of the same physical core
 
+_own_cpus: float | None = None  # this rank's share, once the ranks have compared their cores
+
 
 def use_threads(learners: Learners) -> int:
     """Set PyTorch's threads to this learner's share of the CPUs; return their number. Collective.
@@ -49,13 +51,24 @@ def limit_threads(learners: Learners) -> None:
 
 def _share_of_cpus(learners: Learners) -> int:
     """Return how many CPUs this learner has for itself, at least one. Collective."""
+    global _own_cpus
     # Launchers may bind each learner to its own cores, or let the learners of a node share all cores. In the same way a
     # limit on CPU time may hold for one container, or for all learners of a job on a node. So divide each resource by
     # the number of learners that name the same one
     cores = sorted(os.sched_getaffinity(0))
     resources = {f"cores {cores}": float(len(cores))} | cgroups.cpu_quotas()
     everyone = learners.gather_on_node(resources)
-    return max(1, int(min(cpus / sum(name in others for others in everyone) for name, cpus in resources.items())))
+    _own_cpus = min(cpus / sum(name in others for others in everyone) for name, cpus in resources.items())
+    return max(1, int(_own_cpus))
+
+
+def own_cpus(local_size: int) -> float:
+    """Return this rank's share of the CPUs. Not collective.
+
+    The ranks of a fixed group have compared their cores when they connected. Others, as in an elastic job, are taken
+    to share theirs with all `local_size` ranks of the host.
+    """
+    return _own_cpus or cgroups.cpus() / local_size
 
 
 def _is_set_by_user(threads: int) -> bool:

@@ -56,15 +56,15 @@ class ReducedViews(Views):
 
     def __init__(self, center: CenterCrop, min_crop: float = MIN_CROP, flips: bool = True) -> None:
         super().__init__(center, min_crop, flips)
-        self._cache = PhotoCache()
-        self.warnings = self._cache.warnings
+        self.cache = PhotoCache()
+        self.warnings = self.cache.warnings
         self._needed_area = self.size**2 / min_crop  # at which the smallest crop has as many pixels as the view
 
     def for_evaluation(self, path: Path) -> Tensor:
         with pixels.opened(path) as image:
             if not _is_oversized(image, self.center.shorter_side**2):
                 return self.center.of(image)
-            view = self._cache.get(path, self.center, lambda: self.center.of(image).numpy().tobytes())
+            view = self.cache.get(path, self.center, lambda: self.center.of(image).numpy().tobytes())
         return torch.frombuffer(bytearray(view), dtype=torch.uint8).view(3, self.size, self.size)
 
     def _random_crop(self, path: Path) -> Tensor:
@@ -72,7 +72,7 @@ class ReducedViews(Views):
             if not _is_oversized(image, self._needed_area):
                 return self._crop_of(image)
             # Even the first view is of the copy, so that results do not depend on what the cache holds
-            copy = self._cache.get(path, (self._needed_area, self.ranges), lambda: self._reduced(image))
+            copy = self.cache.get(path, (self._needed_area, self.ranges), lambda: self._reduced(image))
         return self._crop_of(Image.open(io.BytesIO(copy)))
 
     def _crop_of(self, image: Image.Image) -> Tensor:

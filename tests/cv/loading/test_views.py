@@ -19,6 +19,7 @@ from benchmarks.cv.loading.images import BatchRequest
 from benchmarks.cv.loading.on_disk import OnDiskImages
 from benchmarks.cv.loading.preprocessing import CenterCrop
 from benchmarks.cv.tasks import TASKS
+from horovod_dpsgd.job import hardware
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.storage.run_folder import read_result
 
@@ -131,20 +132,39 @@ def test_evaluate_predict_and_the_export_see_the_pixels_of_the_run(photos, learn
 
 
 @pytest.mark.parametrize(
-    ("device", "bound_to", "memory_gib", "shared_gib", "expected"),
+    ("device", "cores", "sharing", "memory_gib", "shared_gib", "expected", "limit"),
     [
-        ("cuda", 96, 900, 500, 12),
-        ("cuda", 4, 900, 500, 4),
-        ("cuda", 96, 40, 500, 2),
-        ("cuda", 96, 900, 1 / 16, 0),
-        ("cpu", 96, 900, 500, 3),
+        ("cuda", 96, 8, 900, 500, 12, "cores"),
+        ("cuda", 4, 1, 900, 500, 4, "cores"),  # each rank is bound to its own cores
+        ("cuda", 48, 4, 900, 500, 12, "cores"),  # to a socket
+        ("cuda", 24, 8, 900, 500, 3, "cores"),  # the job has a part of the host
+        ("cuda", 24, None, 900, 500, 3, "cores"),  # elastic learners do not compare their cores
+        ("cuda", 96, 1, 900, 500, 16, "maximum"),
+        ("cuda", 96, 8, 40, 500, 2, "free memory"),
+        ("cuda", 96, 8, 900, 1 / 16, 0, "/dev/shm"),
+        ("cpu", 96, 8, 900, 500, 3, "cores"),
     ],
 )
-def test_workers_of_one_of_eight_ranks_on_96_cores(monkeypatch, device, bound_to, memory_gib, shared_gib, expected):
+def test_workers_of_one_of_eight_ranks(monkeypatch, device, cores, sharing, memory_gib, shared_gib, expected, limit):
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
-    monkeypatch.setattr(os, "cpu_count", lambda: 96)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(bound_to))
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(cores))
     monkeypatch.setattr(workers.cgroups, "_groups", lambda _: [])
     monkeypatch.setattr(workers.machine, "free_memory", lambda: memory_gib * 2**30)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=shared_gib * 2**30))
-    assert workers.default_workers(device, 512 * 3 * 224**2, ahead=2) == expected
+    monkeypatch.setattr(hardware, "_own_cpus", None)
+    if sharing:
+        hardware.use_threads(SimpleNamespace(gather_on_node=lambda own: [own] * sharing + [{}] * (8 - sharing)))
+    arguments = (device, 512 * 3 * 224**2, 2)
+    assert workers.default_workers(*arguments) == expected
+    assert limit in workers.tightest_limit(*arguments)
+
+
+def test_a_run_names_its_workers_and_the_cache_with_their_limits(photos, cache, caplog, monkeypatch):
+    shutil.copytree(photos, photos.with_name("val"))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=0))
+    recipe = Recipe(task="folder", data_dir=photos.parent, model="mlp", lr=0.05, batch_size=4, max_steps=5)
+    with caplog.at_level("INFO"):
+        TASKS["folder"](recipe, True)
+    assert "DataLoader workers for each rank: 0, limited by the free space in /dev/shm" in caplog.messages
+    assert any("up to 10 GB" in line and str(cache) in line for line in caplog.messages)
