@@ -86,8 +86,8 @@ def main() -> int:
         run_step("venv", f"Python {platform.python_version()}", make_venv)
         set_up_packages(args.torch_version, args.torch_index)
         run_step("mpi", mpi_name(mpi), lambda: install_mpi(mpi))
-        set_up_horovod(mpi, args.horovod)
         run_step("project", project_name(), lambda: pip("install", *editable, log="project"))
+        set_up_horovod(mpi, args.horovod)  # the library also works without it
         if args.for_tests and mpi != "mpich":
             run_step("mpich", f"{MPI_WHEELS['mpich']} {MPI4PY}", install_mpich_beside)
     except Failed as failure:
@@ -137,6 +137,19 @@ def check() -> None:
     print(f"check     Python {platform.python_version()}, {compiler}, make, {free:.0f} GB free", flush=True)
 
 
+def check_compiler(torch_version: str) -> None:
+    """Raise Failed if the compiler is a GCC that is too old for this PyTorch, or if empty, for the pinned one."""
+    compiler = os.environ.get("CXX", "c++").split()
+    macros = output_of([*compiler, "-dM", "-E", "-x", "c++", os.devnull])
+    gcc = re.search(r"^#define __GNUC__ (\d+)", macros, re.MULTILINE)
+    oldest = torch_build.oldest_gcc(torch_version)
+    if gcc and "__clang__" not in macros and int(gcc[1]) < oldest:  # clang claims to be GCC 4
+        raise Failed(
+            f"{compiler[-1]} is GCC {gcc[1]}, but Horovod for this PyTorch needs GCC {oldest} or newer: "
+            "put one on PATH, or set CC and CXX (module load gcc? RHEL: scl enable gcc-toolset-12 bash)"
+        )
+
+
 def make_venv() -> None:
     if VENV.exists() and not (PYTHON.exists() and venv_version() == platform.python_version()):
         shutil.rmtree(VENV)
@@ -155,6 +168,9 @@ def set_up_packages(version: str, index: str) -> None:
         build = torch_build.fitting()
         if build.version:
             print(f"torch     taking {build.version} for CUDA 12: {torch_build.obstacle(torch_build.PINNED_CUDA)}")
+    will_download = build != last or not (STAMPS / "packages").exists()
+    if will_download and not any(WHEELS.glob("horovod-*")):  # with a cached wheel Horovod may need no compiler
+        check_compiler(build.version)
     if build != last:
         remove_pytorch()
     remembered.write_text(json.dumps(build))
@@ -262,6 +278,7 @@ def horovod_wheel(mpi: str, gpu_variables: dict[str, str]) -> Path:
 
 def build_horovod(mpi: str, gpu_variables: dict[str, str], cached: Path) -> None:
     """Build in a temporary folder and rename the result into the cache, so that an entry is always complete."""
+    check_compiler(installed_version("torch"))
     print(f"          building it for {'GPUs' if gpu_variables else 'CPUs'}, a few minutes", flush=True)
     cached.parent.mkdir(parents=True, exist_ok=True)
     scratch = tempfile.TemporaryDirectory

@@ -41,25 +41,48 @@ def query(field: str) -> list[float]:
 def obstacle(cuda: int) -> str | None:
     """Return why PyPI's build for this CUDA cannot use all GPUs, or None if nothing speaks against it."""
     driver, capability = NEEDS[cuda]
-    found = min(query("compute_cap"), default=capability)
-    if found < capability:
-        return f"PyTorch for CUDA {cuda} needs compute capability {capability}, but a GPU has {found}"
-    found = min(query("driver_version"), default=driver)
-    if found < driver:
-        return f"PyTorch for CUDA {cuda} needs NVIDIA's driver {driver}, but this machine has {int(found)}"
+    found_driver = min(query("driver_version"), default=driver)
+    if found_driver < driver:
+        return f"PyTorch for CUDA {cuda} needs NVIDIA's driver {driver}, but this machine has {int(found_driver)}"
+    lowest = min(query("compute_cap"), default=capability)
+    if lowest < capability:
+        return f"PyTorch for CUDA {cuda} needs compute capability {capability}, but a GPU has {lowest}"
     return None
 
 
+def usable_gpus(cuda: int) -> int:
+    """Return how many GPUs PyPI's build for this CUDA can use. An old one may only drive the display."""
+    driver, capability = NEEDS[cuda]
+    if min(query("driver_version"), default=driver) < driver:
+        return 0
+    capabilities = query("compute_cap") or [capability]  # old drivers do not report them
+    return sum(found >= capability for found in capabilities)
+
+
 def fitting() -> Build:
-    """Return the pinned build, unless only the one for CUDA 12 can use the GPUs."""
+    """Return the pinned build, unless the one for CUDA 12 can use more of the GPUs."""
     has_wheel = platform.machine() == "x86_64" and sys.version_info < (3, 15)
-    return Build(LAST_FOR_CUDA_12) if obstacle(PINNED_CUDA) and has_wheel and not obstacle(12) else Build()
+    if has_wheel and usable_gpus(12) > usable_gpus(PINNED_CUDA):
+        return Build(LAST_FOR_CUDA_12)
+    return Build()
 
 
 def explain(cuda: int) -> None:
-    """Say how to get another build if one for this CUDA, which is or will be installed, cannot use the GPUs."""
-    if cuda >= PINNED_CUDA and (reason := obstacle(PINNED_CUDA)):
-        version = fitting().version
-        words = f"TORCH_VERSION={version}" if version else "TORCH_VERSION=X TORCH_INDEX=URL (see docs/installation.md)"
-        print(f"torch     WARNING: {reason}, so it trains on the CPUs")
-        print(f"          For a build that uses the GPUs: make env {words}", flush=True)
+    """Say how to get another build if one for this CUDA, which is or will be installed, cannot use all GPUs."""
+    if cuda < PINNED_CUDA:
+        return
+    reason = obstacle(PINNED_CUDA)
+    if reason is None:
+        return
+    consequence = "that GPU stays idle" if usable_gpus(PINNED_CUDA) else "it trains on the CPUs"
+    version = fitting().version
+    words = f"TORCH_VERSION={version}" if version else "TORCH_VERSION=X TORCH_INDEX=URL (see docs/installation.md)"
+    print(f"torch     WARNING: {reason}, so {consequence}")
+    print(f"          For a build that uses all GPUs: make env {words}", flush=True)
+
+
+def oldest_gcc(version: str) -> int:
+    """Return the oldest GCC that compiles the headers of this PyTorch, or of the pinned one if `version` is empty."""
+    release = [int(number) for number in re.findall(r"\d+", version)[:2]]
+    needs_cxx_20 = not release or release >= [2, 14]
+    return 11 if needs_cxx_20 else 9

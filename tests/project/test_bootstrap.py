@@ -54,6 +54,9 @@ def make_packages(bootstrap, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
     monkeypatch.setattr("platform.machine", lambda: "x86_64")
     bootstrap.VENV = tmp_path
+    bootstrap.WHEELS = tmp_path / "wheels"
+    monkeypatch.delenv("CXX", raising=False)
+    stand_in(tmp_path / "bin/c++", "echo '#define __GNUC__ 12'")
     site = tmp_path / "lib/python3.11/site-packages"
     for name in ("torch", "nvidia_nccl_cu13-2.0.dist-info", "numpy-2.0.dist-info", "nvidia/nccl/lib"):
         (site / name).mkdir(parents=True)
@@ -87,6 +90,8 @@ def make_packages(bootstrap, tmp_path, monkeypatch):
         ("580.65.06", "7.5 12.0", False, False),
         ("580.65.06", "8.0 7.0", True, False),
         ("535.183.01", "9.0", True, False),
+        ("535.183.01", "6.1 8.0 8.0", True, False),  # the first one drives a display
+        ("580.65.06", "6.1 8.0 8.0", False, True),
         ("535.183.01", "6.0", False, True),
         ("470.82.01", "not a valid field", False, True),
     ],
@@ -97,6 +102,27 @@ def test_the_gpus_choose_pytorch_before_the_download(make_packages, capsys, driv
     assert any(word.startswith("numpy") for word in installed)
     assert ("TORCH_INDEX=" in capsys.readouterr().out.partition("downloading")[0]) == warns
     assert make_packages() == []
+
+
+@pytest.mark.parametrize(
+    ("macros", "version", "needed"),
+    [
+        ("__GNUC__ 8", "2.10.0", 9),
+        ("__GNUC__ 9", "2.10.0", None),
+        ("__GNUC__ 10", "", 11),
+        ("__GNUC__ 10", "2.14.1+cu126", 11),
+        ("__GNUC__ 11", "", None),
+        ("__GNUC__ 4\n#define __clang__ 1", "", None),
+    ],
+)
+def test_an_old_gcc_is_found_before_the_download(make_packages, bootstrap, tmp_path, capsys, macros, version, needed):
+    stand_in(tmp_path / "bin/c++", f"echo '#define {macros}'")
+    if needed:
+        with pytest.raises(bootstrap.Failed, match=f"needs GCC {needed} or newer"):
+            make_packages(version)
+        assert "downloading" not in capsys.readouterr().out
+        (bootstrap.WHEELS / "horovod-built-on-another-host").mkdir(parents=True)
+    assert make_packages(version)
 
 
 def test_an_existing_environment_changes_its_pytorch_only_on_request(make_packages, tmp_path, capsys):
