@@ -163,10 +163,10 @@ class TrainedModel:
 
     def sources(self) -> list[Path]:
         """Return the files and folders of the model and of its data, which no output may replace."""
-        data = self.recipe.data_dir
-        tables = self.recipe.data_options.get("manifests") or []
-        of_data = [data, *(data / table for table in tables)] if data else []
-        return [self.files, Path(self.recipe.model.removeprefix("hf:")), *of_data]
+        sources = [self.files, Path(self.recipe.model.removeprefix("hf:"))]
+        if self.recipe.data_dir:
+            sources.append(self.recipe.data_dir)
+        return sources
 
     def make_task(self, learners: Learners, **changes: Any) -> Task:
         """Return the run's task, with these changes to its recipe. Collective."""

@@ -144,6 +144,13 @@ class ImageClassifier(TrainedModel):
     def _has_fixed_layout(self) -> bool:
         return self._preprocessing.shorter_side is None
 
+    def sources(self) -> list[Path]:
+        data = self.recipe.data_dir
+        if not data:
+            return super().sources()
+        tables = self.recipe.data_options.get("manifests") or []
+        return [*super().sources(), *(data / table for table in tables)]
+
     def predict(self, request: Request) -> Iterator[Prediction]:
         files = ((sample.path, sample) for sample in inputs.samples(request, SUFFIXES, {"file": COLUMNS["file"]}))
         for logits, samples in self._classify(files, request.skip):

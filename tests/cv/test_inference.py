@@ -7,6 +7,7 @@ import shutil
 
 import numpy as np
 import pytest
+import torch
 from conftest import REPOSITORY, find_program
 from PIL import Image
 from support.inference_commands import evaluate, predict, refusal, train
@@ -14,6 +15,8 @@ from support.inference_commands import evaluate, predict, refusal, train
 from benchmarks.cv.tasks import TASKS
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.startup import initial_model
+from horovod_dpsgd.training.storage import best_model, saved_model
 from horovod_dpsgd.training.storage.run_folder import read_result
 
 COLORS = {"=red": (200, 0, 0), "blue": (0, 0, 200), "green": (0, 200, 0)}
@@ -120,6 +123,17 @@ def test_a_damaged_file_is_named_and_a_class_stays_text_in_a_table(run, tmp_path
     assert "a file of a run" in refusal(predict, run, tmp_path / "new", "--output", run / "result.json")
 
 
+def test_a_run_starts_from_the_best_model_that_was_copied_into_its_folder(run, tmp_path, learners):
+    folder = tmp_path / "next"
+    folder.mkdir()
+    shutil.copy(run / "best.pt", folder)
+    recipe = recipe_file.load(str(run / "config.yaml"), run, {"init_from": folder / "best.pt", "seed": 1})
+    for _start in range(2):
+        best_model.set_aside_foreign(folder)
+        model = initial_model.make(recipe, TASKS["folder"](recipe, True), learners, folder)
+        torch.testing.assert_close(dict(model.state_dict()), saved_model.load([run], best=True).weights)
+
+
 def test_a_model_of_mnist_takes_a_photo(learners, tmp_path):
     recipe = Recipe(task="mnist", synthetic=True, model_options={"standardize": True}, **TRAINING)
     run = train(recipe, task := TASKS["mnist"](recipe, True), learners, tmp_path / "run")
@@ -133,7 +147,8 @@ def test_a_model_of_mnist_takes_a_photo(learners, tmp_path):
 
 def test_a_task_of_ones_own_is_scored_once_its_class_is_named(learners, tmp_path):
     program = find_program("overfits.py")
-    recipe = recipe_file.load("overfits", program.parent, {})
+    recipe = recipe_file.load("overfits", program.parent, {"data_dir": tmp_path})
+    recipe.data_options = {"manifests": [{"weight": 2}]}  # a key that means something else for images
     run = train(recipe, runpy.run_path(str(program))["Overfits"](), learners, tmp_path / "run")
     assert "--task" in refusal(evaluate, run) and "export" in refusal(predict, run, program)
     assert evaluate(run, f"--task={program}:Overfits").items() >= read_result(run)["heldout"].items()

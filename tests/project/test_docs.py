@@ -39,7 +39,7 @@ def test_relative_links_and_anchors_resolve():
 def test_every_recipe_key_is_described():
     first_column = re.findall(r"^\|.*?\|", prose(REPOSITORY / "docs/recipe-keys.md"), re.MULTILINE)
     described = re.findall(r"`(\w+)`", "".join(first_column))
-    assert set(described) == {*Recipe.model_fields, "lr_scale", "synthetic_lr"}
+    assert set(described) == {*Recipe.model_fields, "lr_scale", "synthetic_lr", "default_decay_gamma"}
 
 
 def test_the_table_of_combinations_names_exactly_the_refused_pairs():

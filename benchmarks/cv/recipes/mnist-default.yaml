@@ -18,6 +18,6 @@ min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
 max_steps: 1500             # 50 epochs
 decay: steps                # or a run may end in a spike of the loss. Unlike a cosine, it lets a run be extended
 decay_epochs: [45]
-decay_gamma: 0.5
+default_decay_gamma: 0.5    # with --set decay=..., decay_gamma is 0.1 as usual
 
 log_every: 10

@@ -18,7 +18,7 @@ WARMUPS = {"warmup", "warmup_epochs"}
 # The model_options that apply to any model of a task
 TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
 # A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
-SETTLED = ("legacy", "data_version", "device", "fast_kernels", "accumulate")
+SETTLED = ("legacy", "data_version", "device", "fast_kernels")
 
 
 def load(
@@ -34,6 +34,7 @@ def load(
     * If epochs or max_steps is overridden, the file's other one is dropped. The same holds for warmup and
       warmup_epochs, and for lr and lr_scale. A decay without milestones drops the file's decay_epochs.
     * lr_scale and synthetic_lr are not Recipe fields: one multiplies base_lr, the other is lr for synthetic data.
+    * Nor is default_decay_gamma. It is decay_gamma for the file's own decay, and not for one that overrides it.
     * The device "auto" leaves that key unset. A resumed run then keeps its device.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
     * An overridden batch_size or accumulate is final: it drops min_rank_batch or auto_accumulate.
@@ -59,6 +60,8 @@ def load(
     synthetic_lr = keys.pop("synthetic_lr", None)
     if synthetic_lr is not None and overrides.get("synthetic") and not RATES & overrides.keys():
         keys["lr"] = synthetic_lr
+    if "default_decay_gamma" in keys:
+        _derive_decay_gamma(keys, overrides, resumed)
     if "batch_size" in overrides and "lr" in keys and keys["lr"] == _scaled_lr(keys):
         del keys["lr"]
     if resumed and _is_built_in(path, folder):
@@ -108,7 +111,9 @@ def _keep_settled(keys: dict[str, Any], stored: Recipe) -> None:
         keys.update(batch_size=stored.batch_size, min_rank_batch=stored.min_rank_batch)
     if keys.get("freeze_batch_norm") == "auto":
         keys["freeze_batch_norm"] = stored.freeze_batch_norm
-    if "accumulate" not in keys:
+    was_given = stored.accumulate > 1 and not stored.auto_accumulate  # then it lasts only as long as its option
+    if "accumulate" not in keys and not was_given:
+        keys["accumulate"] = stored.accumulate
         keys.setdefault("auto_accumulate", stored.auto_accumulate)
     for key in SETTLED:
         keys.setdefault(key, getattr(stored, key))
@@ -156,6 +161,15 @@ def _lower_warmup(keys: dict[str, Any]) -> None:
     peak = keys.get("lr")
     if isinstance(start, int | float) and isinstance(peak, int | float) and start > peak > 0:
         keys["warmup_from"] = peak
+
+
+def _derive_decay_gamma(keys: dict[str, Any], overrides: dict[str, Any], resumed: Recipe | None) -> None:
+    """Replace default_decay_gamma by decay_gamma, unless the user has chosen a schedule."""
+    gamma = keys.pop("default_decay_gamma")
+    if resumed:
+        keys.setdefault("decay_gamma", resumed.decay_gamma)
+    elif "decay" not in overrides:
+        keys.setdefault("decay_gamma", gamma)
 
 
 def _derive_lr(keys: dict[str, Any]) -> None:

@@ -13,7 +13,7 @@ from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup import batch_norm
-from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, saved_model
+from horovod_dpsgd.training.storage import best_model, frozen_base, model_folder, run_folder, saved_model
 from horovod_dpsgd.training.task import Task
 
 
@@ -26,7 +26,8 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
     seed_everything(recipe.seed)
     model = ranks.all_or_none(explaining_broken_imports()(task.make_model), "making the model")
     if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
-        ranks.without_timeout().by_first(partial(_load_earlier_run, model, task, recipe.init_from))
+        place = best_model.follow_set_aside(recipe.init_from, folder)
+        ranks.without_timeout().by_first(partial(_load_earlier_run, model, task, place))
     model.to(recipe.device)
     if recipe.freeze_batch_norm is True:
         batch_norm.freeze(model)

@@ -19,11 +19,13 @@ from torch import nn
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
+from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.storage import frozen_base, model_folder, own_files, run_folder
 
 FILE = "best.pt"
+SET_ASIDE = "set-aside.txt"  # among the run's records: the new name of a best.pt that the user had put there
 
 
 class Record(TypedDict):
@@ -109,8 +111,18 @@ class BestModel:
 
 def set_aside_foreign(run: Path) -> None:
     """Call it before a new run starts. A best model in its folder is another run's, which the user has put there."""
-    if record_in(run / FILE):
-        own_files.set_aside(run / FILE)
+    renamed = record_in(run / FILE) and own_files.set_aside(run / FILE)
+    if renamed:
+        (run / own_files.RECORDS).mkdir(exist_ok=True)
+        write_whole(run / own_files.RECORDS / SET_ASIDE, renamed.name)
+
+
+def follow_set_aside(path: Path, run: Path) -> Path:
+    """Return where a file of the user is now. `set_aside_foreign` may have renamed it, also in an earlier start."""
+    note = run / own_files.RECORDS / SET_ASIDE
+    if path.resolve() == run.resolve() / FILE and note.exists():
+        return run / note.read_text()
+    return path
 
 
 def _places(run: Path) -> tuple[Path, Path]:

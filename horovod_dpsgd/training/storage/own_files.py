@@ -9,10 +9,12 @@ from horovod_dpsgd.terminal.progress import say
 RECORDS = ".horovod_dpsgd"  # in a run folder. New kinds of files go there, so that they take no name from the user
 
 
-def set_aside(path: Path) -> None:
-    """Rename a file that the run has not written, if there is one, because the run needs its name."""
-    if os.path.lexists(path):
-        names = (path.with_name(f"{path.stem}-earlier-{number}{path.suffix}") for number in count(1))
-        free = next(name for name in names if not os.path.lexists(name))
-        path.rename(free)
-        say(f"warning: the run needs the name {path}, so the file that had it is now {free.name}")
+def set_aside(path: Path) -> Path | None:
+    """Rename a file that the run has not written, because the run needs its name. Return the new path, if any."""
+    if not os.path.lexists(path):
+        return None
+    names = (path.with_name(f"{path.stem}-earlier-{number}{path.suffix}") for number in count(1))
+    free = next(name for name in names if not os.path.lexists(name))
+    path.rename(free)
+    say(f"warning: the run needs the name {path}, so the file that had it is now {free.name}")
+    return free

@@ -69,6 +69,25 @@ def test_a_built_in_recipe_resumes_a_run_that_lacks_its_new_options_by_any_path(
         assert settled(f"--recipe {name} --output {tmp_path} --resume auto", 2, NLP).text() == stored.text()
 
 
+@pytest.mark.parametrize(("options", "gamma"), [("", 0.5), ("--set decay=steps --set decay_epochs=[2]", 0.1)])
+def test_the_factor_of_the_default_schedule_is_not_that_of_the_users(tmp_path, options, gamma):
+    stored = settled(f"--recipe mnist-default {options}", 1)
+    assert stored.decay_gamma == gamma
+    stored.decay_gamma = 0.5  # as in every such run of version 0.8.0
+    (tmp_path / "config.yaml").write_text(stored.text())
+    assert settled(f"--recipe mnist-default {options} --output {tmp_path} --resume", 1).decay_gamma == 0.5
+
+
+@pytest.mark.parametrize(("is_chosen_by_run", "kept"), [(True, 4), (False, 1)])
+def test_a_resume_by_the_recipe_keeps_only_the_accumulate_that_the_run_has_chosen(tmp_path, is_chosen_by_run, kept):
+    stored = settled("--recipe mnist --set accumulate=4", 1)
+    stored.auto_accumulate = is_chosen_by_run
+    (tmp_path / "config.yaml").write_text(stored.text())
+    resumed = settled(f"--recipe mnist --output {tmp_path} --resume", 1)
+    assert (resumed.accumulate, resumed.auto_accumulate) == (kept, True)
+    assert settled(f"--output {tmp_path} --resume", 1).accumulate == 4
+
+
 def test_a_newer_format_is_refused_and_not_taken_for_damage(tmp_path):
     newer = json.dumps({"format": FORMAT + 1, "unknown": 1})
     (saved := checkpoint.folder_of(tmp_path, 5)).mkdir()
