@@ -1,4 +1,4 @@
-"""The distributed algorithms, by name. A new one is a file beside these and a line in `ALGORITHMS`."""
+"""Look up the distributed algorithms by name. A new one is a file beside these and a line in `ALGORITHMS`."""
 
 from __future__ import annotations
 
@@ -16,10 +16,12 @@ __getattr__ = lazily.importer(__name__, dict.fromkeys(("Algorithm", "Outer", "Se
 
 @dataclass(frozen=True)
 class Entry:
-    """An algorithm, described without importing its file, which imports PyTorch.
+    """Describes an algorithm without importing its module, which imports PyTorch.
 
-    kind: FILE:CLASS. asynchronous: the same as in the class. takes: the recipe keys that it accepts, of those that not
-    all algorithms do.
+    Attributes:
+        kind: Where its class is, as MODULE:CLASS.
+        asynchronous: The same as `Algorithm.asynchronous`.
+        takes: The recipe keys that it accepts, of those that not all algorithms do.
     """
 
     kind: str

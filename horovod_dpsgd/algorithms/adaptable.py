@@ -1,4 +1,4 @@
-"""Base class of the algorithms for user scripts, which may add parameters to an optimizer or load a state into it."""
+"""Let an algorithm adapt to a user's script, which may add parameters to its optimizer or load a state into it."""
 
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,11 +20,13 @@ from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 
 class Adaptable(Algorithm):
-    """An algorithm that can follow what a script does to its optimizer (`script.participant` asks it to).
+    """An algorithm that adapts to what a script does to its optimizer, when `script.step.participant` asks it to.
 
-    update: calls `optimizer.step()`. The optimizer wrapper replaces it to pass the script's arguments.
-    aliases: the trained parameters that are not in `parameters`, because others there hold their memory.
-    replica: the ranks of this learner, and the optimizer that the script has wrapped.
+    Attributes:
+        update: Calls `optimizer.step()`. The optimizer wrapper replaces it to pass the script's arguments.
+        masters: The float32 copies that the optimizer keeps of 16-bit parameters.
+        aliases: The trained parameters that are not in `parameters`, because others there hold their memory.
+        replica: The ranks of this learner, and the optimizer that the script has wrapped.
     """
 
     replica: Replica
@@ -42,13 +44,19 @@ class Adaptable(Algorithm):
 
     @abstractmethod
     def end_step(self, update: bool = True) -> None:
-        """Average, then update. update=False: this learner has no gradient."""
+        """Average, then update.
+
+        Args:
+            update: False if this learner has no gradient.
+        """
 
     @abstractmethod
     def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool = True) -> None:
-        """Work with the script's DistributedDataParallel, around the model or parts of it.
+        """Work with the script's DistributedDataParallel.
 
-        is_uneven: whether learners may have unequal numbers of batches.
+        Args:
+            models: The script's DDP modules, around the model or parts of it.
+            is_uneven: Whether learners may have unequal numbers of batches.
         """
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
@@ -91,10 +99,13 @@ class Adaptable(Algorithm):
         if not (before or any(p.requires_grad for p in self.held_parameters())):
             before = [p for p in self.held_parameters() if p.is_floating_point() and not is_wrapper(p)]
         known = {id(p) for p in before}
-        flat = super().find_parameters([*before, *(p for p, copy in self.masters.of.values() if id(copy) in known)])
+        with_known_masters = [p for p, copy in self.masters.of.values() if id(copy) in known]
+        flat = super().find_parameters([*before, *with_known_masters])
         self.masters.update(flat.parameters)
         copies = {id(p): copy for p, copy in self.masters.of.values()}
-        return FlatParameters(self.model, [copies.get(id(p), p) for p in flat.parameters]) if copies else flat
+        if not copies:
+            return flat
+        return FlatParameters(self.model, [copies.get(id(p), p) for p in flat.parameters])
 
     def has_new_parameters(self) -> bool:
         """Return whether the optimizer has trainable parameters that are not exchanged yet: unfrozen or added ones."""
@@ -110,7 +121,8 @@ class Adaptable(Algorithm):
     def take_masters(self) -> bool:
         """Exchange master copies that the optimizer has made. Collective. Returns whether all learners have some."""
         trained = self._trained()
-        has_new = all(self.learners.fixed_group.gather(len(self.masters.find(trained)[1]) > len(self.masters.of)))
+        _, found = self.masters.find(trained)
+        has_new = all(self.learners.fixed_group.gather(len(found) > len(self.masters.of)))
         if has_new:
             self.masters.update(trained)  # now: closing an asynchronous exchange changes the weights
             self.take_new_parameters()
@@ -125,11 +137,14 @@ class Adaptable(Algorithm):
         self._close_exchange()
         # Those that were frozen since stay, because they differ between learners
         self.parameters = self.find_parameters([*self.parameters.parameters, *self.aliases, *self._trained()])
+        # A master copy has its values from its parameter, so it needs no broadcast if that has had one.
         self._broadcast.update({id(copy): copy for p, copy in self.masters.of.values() if id(p) in self._broadcast})
         created = {name: p for name, p in self.parameters.named().items() if id(p) not in self._broadcast}
         before = checksum(created.values())
         broadcast_parameters(created, self.learners)
         self._broadcast.update({id(p): p for p in created.values()})
+
+        # Forget the parameters that the script has replaced, so that they can be freed.
         alive = map(id, (*self.model.parameters(), *self.held_parameters(), *self.exchanged()))
         self._broadcast = {key: self._broadcast[key] for key in alive if key in self._broadcast}
         self._searched_from = self.step

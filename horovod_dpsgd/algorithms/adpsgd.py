@@ -1,4 +1,4 @@
-"""AD-PSGD, asynchronous decentralized parallel SGD (Lian et al. 2018, arXiv 1710.06952, Algorithm 1).
+"""Train by AD-PSGD, asynchronous decentralized parallel SGD (Lian et al. 2018, arXiv 1710.06952, Algorithm 1).
 
     x_j, x_k <- (x_j + x_k) / 2                  atomically, at any time
     x_j      <- x_j - alpha grad L_j(w_j)        w_j: the value of x_j when the computation of the gradient began
@@ -37,16 +37,17 @@ class ADPSGD(Decentralized):
 
     def make_exchange(self) -> PairAveraging | ElasticPairs:
         learners = self.counterparts
-        topology = self.topology
-        is_auto = self.settings.compressed == "auto"
-        is_elastic = isinstance(learners, ElasticLearners)  # under MPI the weights that are coded are in host memory
-        # Whatever the topology, a learner has one partner in a step
-        make_codec = self._codec_factory(Matching(2), None if is_elastic else torch.device("cpu"))
-        coding = PairCoding(self.part, make_codec, is_auto, topology, learners.rank, self.replica.size)
         if isinstance(learners, ElasticLearners):
-            return ElasticPairs(learners, self.part, coding, topology)
+            return ElasticPairs(learners, self.part, self._make_coding(device=None), self.topology)
+        coding = self._make_coding(torch.device("cpu"))  # under MPI the weights that are coded are in host memory
         learners.check_mpi("AD-PSGD")
         return PairAveraging(learners, self.part, self.settings.ahead, coding)
+
+    def _make_coding(self, device: torch.device | None) -> PairCoding:
+        """Return what encodes the messages of a pair, on this device or by default on that of the weights."""
+        make_codec = self._codec_factory(Matching(2), device)  # in any topology, a learner has one partner in a step
+        is_auto = self.settings.compressed == "auto"
+        return PairCoding(self.part, make_codec, is_auto, self.topology, self.counterparts.rank, self.replica.size)
 
     @property
     def staleness(self) -> Counter[int] | None:
@@ -63,10 +64,13 @@ class ADPSGD(Decentralized):
         restrict(topology, self.counterparts.training())
         partner = topology.partner(step, rank)
         round_ = step // topology.period  # every pair averages at most once in a round
-        self.exchange.begin(partner if partner is not None and initiates(rank, partner, round_) else None)
+        if partner is not None and not initiates(rank, partner, round_):
+            partner = None  # it is the partner's turn to start the average
+        self.exchange.begin(partner)
 
     def end_step(self, update: bool = True) -> None:
-        update = self.has_updated = self.replica.agree_on_update(update)
+        update = self.replica.agree_on_update(update)
+        self.has_updated = update
         if update:
             self.clip_gradients()
         self.replica.read()
@@ -84,10 +88,13 @@ class ADPSGD(Decentralized):
         self._change_weights(self.exchange.settle)
 
     def take_averages(self) -> None:
-        exchange = self.exchange
-        self._change_weights(exchange.take_averages if isinstance(exchange, ElasticPairs) else exchange.settle)
+        if isinstance(self.exchange, ElasticPairs):
+            self._change_weights(self.exchange.take_averages)
+        else:
+            self._change_weights(self.exchange.settle)
 
     def _change_weights(self, change: Callable[[], None]) -> None:
+        """Let `change` alter this rank's part of the weights outside a step, and pass the result on to the model."""
         self.replica.read()
         change()
         self.replica.write_back()
@@ -105,7 +112,8 @@ class ADPSGD(Decentralized):
         partners = self.topology.partners(step, self.counterparts.rank)
         distant = len(self.counterparts.on_other_nodes(partners))
         near = 0 if between_nodes else len(partners) - distant
-        return (self.parameters.nbytes * near + self.exchange.coding.nbytes * distant) // max(1, len(partners))
+        total = near * self.parameters.nbytes + distant * self.exchange.coding.nbytes
+        return total // max(1, len(partners))
 
 
 ElasticADPSGD = ADPSGD  # its released name in elastic jobs

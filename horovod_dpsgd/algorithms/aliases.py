@@ -1,4 +1,7 @@
-"""Parameters that share memory, such as a decoder tied by `nn.Parameter(encoder.weight.t())`, must be mixed once."""
+"""Find parameters that share memory, which must be mixed only once.
+
+An example is a decoder that is tied by `nn.Parameter(encoder.weight.t())`.
+"""
 
 from torch import Tensor
 
@@ -8,7 +11,7 @@ from horovod_dpsgd.algorithms.samples import span
 def find_aliases(named: dict[str, Tensor]) -> list[Tensor]:
     """Return the tensors that lie wholly in the memory of another. Raises ValueError if two overlap in part."""
     aliases = []
-    # of the tensors without gaps so far, the one that reaches furthest
+    # The name and the end address of the tensor that reaches furthest, among those without gaps so far.
     last = ""
     end = 0
     plain = [(name, t) for name, t in named.items() if t.numel() and type(t.data) is Tensor]

@@ -1,7 +1,8 @@
-"""Average a model over learners for the time of a block: to evaluate or save the mean. And the distance from it."""
+"""Average a model over all learners, to evaluate or save the mean, and measure how far the learners are from it."""
 
 import functools
 import logging
+import math
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
@@ -33,24 +34,30 @@ def averaged(
     is_coded: Coding = False,
     keeps_mean: bool = False,
 ) -> Iterator[None]:
-    """Inside the block the weights, and the BatchNorm statistics of the modules, are means over learners. Collective.
+    """Replace weights and BatchNorm statistics by their means over learners, for the time of a block. Collective.
 
     Afterwards the weights and all buffers of the modules have their old values, in the same memory.
 
-    is_coded: see `average_`. keeps_mean: whether the weights stay at their mean instead.
+    Args:
+        weights: The tensors to average.
+        modules: The modules whose BatchNorm statistics to average.
+        learners: The ranks to average over.
+        is_coded: As in `average_`.
+        keeps_mean: Whether the weights stay at their mean after the block.
     """
-    buffers = [b for module in modules for b in module.buffers()]
-    statistics = [b for module in modules for b in running_statistics(module)]
-    own = {key for module in modules for key in ddp.ignored(module)}
-    weights, buffers = ([t for t in tensors if not is_wrapper(t)] for tensors in (weights, buffers))  # quantized
-    common = [t for t in weights if id(t) not in own]
+    # Tensor subclasses, such as quantized weights, are left alone.
+    weights = [t for t in weights if not is_wrapper(t)]
+    buffers = [b for module in modules for b in module.buffers() if not is_wrapper(b)]
+    ignored = {key for module in modules for key in ddp.ignored(module)}
+    to_average = [t for t in weights if id(t) not in ignored]
+    statistics = [b for module in modules for b in running_statistics(module) if id(b) not in ignored]
+
     if keeps_mean:
-        average_(common, learners, is_coded=is_coded)
+        average_(to_average, learners, is_coded=is_coded)
     with restored([*weights, *buffers]), _same_memory(modules):
         if not keeps_mean:
-            average_(common, learners, is_coded=is_coded)
-        # In double precision: 32 bits would lose a small variance next to a large mean
-        average_([b for b in statistics if id(b) not in own], learners, torch.float64)
+            average_(to_average, learners, is_coded=is_coded)
+        average_(statistics, learners, torch.float64)  # 32 bits would lose a small variance next to a large mean
         yield
 
 
@@ -89,30 +96,40 @@ def _same_memory(modules: Sequence[nn.Module]) -> Iterator[None]:
 def average_(
     tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype = torch.float32, is_coded: Coding = False
 ) -> None:
-    """Overwrite every tensor with its mean over learners, summed at least in the precision of `dtype`. Collective.
+    """Overwrite every tensor with its mean over learners. Collective.
 
-    is_coded: whether the mean may be rounded a little, so that it takes far fewer bytes (see `job.coded_mean`).
+    Args:
+        tensors: The tensors to average, in the same order on all learners.
+        learners: The ranks to average over.
+        dtype: The lowest precision in which to sum.
+        is_coded: Whether the mean may be rounded a little, so that it takes far fewer bytes (see `job.coded_mean`).
     """
     if learners.size == 1 or not tensors:
         return
-    wide = functools.reduce(torch.promote_types, (t.dtype for t in tensors), dtype)
+    sum_dtype = functools.reduce(torch.promote_types, (t.dtype for t in tensors), dtype)
     numel = sum(t.numel() for t in tensors)
-    is_fixed = learners.fixed_group is learners
-    if is_coded == "auto" and is_fixed and numel >= coded_mean.MIN_PROBED_WEIGHTS:
+    is_elastic = learners.fixed_group is not learners
+    if is_coded == "auto" and not is_elastic and numel >= coded_mean.MIN_PROBED_WEIGHTS:
         is_coded = learners.nodes > 1
-    if is_coded and is_fixed and coded_mean.is_worthwhile(numel, wide):
-        _average_in_segments(views_by_bucket(tensors, coded_mean.segment_length(numel // 2)), learners)
-    elif gpus := nccl.borrow(learners, f"a mean of {numel} numbers in {len(tensors)} tensors"):
-        limit = scratch_elements(sum(t.nbytes for t in tensors) // 2, wide)  # a saved copy is held, too
-        for total in in_buckets(tensors, limit, wide, gpus.device):
+    if is_coded and not is_elastic and coded_mean.is_worthwhile(numel, sum_dtype):
+        segments = views_by_bucket(tensors, coded_mean.segment_length(numel // 2))
+        _average_in_segments(segments, learners)
+        return
+
+    gpus = nccl.borrow(learners, f"a mean of {numel} numbers in {len(tensors)} tensors")
+    if gpus:
+        limit = scratch_elements(sum(t.nbytes for t in tensors) // 2, sum_dtype)  # a saved copy is held, too
+        for total in in_buckets(tensors, limit, sum_dtype, gpus.device):
             learners.wait_until(gpus.all_reduce(total), "a mean")
             total.div_(learners.size)
-    else:  # in an elastic job a single call, so that all weights are the mean of the same learners
-        _scatter(learners.flat_mean(tensors, wide, not is_fixed and is_coded), tensors)
+    else:
+        # A single call, so that in an elastic job all weights are the mean of the same learners.
+        mean = learners.flat_mean(tensors, sum_dtype, is_coded=is_coded if is_elastic else False)
+        _scatter(mean, tensors)
 
 
 def _average_in_segments(segments: list[list[Tensor]], learners: Learners) -> None:
-    """Only one segment is in host memory at a time."""
+    """Take a coded mean segment by segment, so that only one is in host memory at a time."""
     logged_at = time.monotonic()
     for done, segment in enumerate(segments):
         if learners.rank == 0 and time.monotonic() > logged_at + LOG_SECONDS:
@@ -122,6 +139,7 @@ def _average_in_segments(segments: list[list[Tensor]], learners: Learners) -> No
 
 
 def _scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:
+    """Copy consecutive parts of `flat` into the tensors."""
     for t, part in zip(tensors, flat.split([t.numel() for t in tensors]), strict=True):
         t.copy_(part.view(t.shape))
 
@@ -129,9 +147,12 @@ def _scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:
 def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:
     """Return the root mean square over learners of |w_j - w_a|. Collective."""
     learners = algorithm.learners
+    own_pieces = math.ceil(algorithm.parameters.numel / AT_ONCE)
+    pieces = max(learners.gather_local(own_pieces))  # shards differ in size
     squares = 0.0
-    pieces = max(learners.gather_local(-(-algorithm.parameters.numel // AT_ONCE)))  # shards differ in size
     for piece in algorithm.parameters.gather().tensor_split(pieces or 1):
         piece = piece.cpu().double()  # the GPU may have no room
         squares += float(difference(piece, learners.mean(piece)).square().sum())
-    return learners.mean_of(sum(learners.gather_local(squares)) if is_sharded else squares) ** 0.5
+    if is_sharded:
+        squares = sum(learners.gather_local(squares))
+    return learners.mean_of(squares) ** 0.5

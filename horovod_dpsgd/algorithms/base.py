@@ -1,4 +1,4 @@
-"""The interface between algorithms and the training loop, and the code that all algorithms share.
+"""Define the interface between algorithms and the training loop, and the code that all algorithms share.
 
 A step is the same for all:
 
@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
-from itertools import product
 from typing import Any, Literal, NamedTuple
 
 import torch
@@ -44,20 +43,23 @@ class Outer(NamedTuple):
 class Settings:
     """The options of all algorithms. Each algorithm reads those that concern it.
 
-    topology: which learners mix their weights at each step.
-    compressed: True for bfloat16, or the number or "auto" that `Mixing.compression` is.
-    mixing_delay, mix_after_update, outer: see `Mixing`, from which `of` makes them.
-    noise_std: standard deviation of SSGD*'s weight noise.
-    seed: of all random numbers.
-    clip_norm: scale gradients down to this 2-norm (None: no clipping).
-    accumulate: backward passes per step.
-    mix_moments: DPSGD mixes the optimizer's moments like the weights.
-    power_sgd_rank: of the matrices that PowerSGD sends in place of SSGD's gradients (0: none).
-    rescale_updates: decentralized algorithms scale Adam-like updates up to SSGD's size (see `rescaling`).
-        None: the script has not chosen, which counts as False.
-    slow_momentum: they also spread each update over many steps (see `rescaling.slow_momentum`).
-    ahead: nothing but the algorithm changes the weights between two steps, as in the training loop.
-    mixing: the options passed to `of`. The learners of an elastic job check that theirs are equal.
+    Attributes:
+        topology: Which learners mix their weights at each step.
+        compressed: True for bfloat16, or the number or "auto" that `Mixing.compression` is.
+        noise_std: The standard deviation of SSGD*'s weight noise.
+        seed: The seed of all random numbers.
+        clip_norm: Scale gradients down to this 2-norm. None disables clipping.
+        accumulate: The number of backward passes in a step.
+        mix_moments: Whether DPSGD mixes the optimizer's moments like the weights.
+        mixing_delay: Send the weights this many steps before they are averaged.
+        mix_after_update: Whether to update first and average afterwards.
+        outer: The outer optimizer that runs after each exchange, if there is one.
+        ahead: Whether nothing but the algorithm changes the weights between two steps, as in the training loop.
+        power_sgd_rank: The rank of the matrices that PowerSGD sends in place of SSGD's gradients. 0 disables it.
+        rescale_updates: Whether decentralized algorithms scale Adam-like updates up to SSGD's size (see `rescaling`).
+            None means that the script has not chosen, and counts as False.
+        mixing: The options that were passed to `of`. The learners of an elastic job check that theirs are equal.
+        slow_momentum: Whether to also spread each update over many steps (see `rescaling.slow_momentum`).
     """
 
     topology: Topology | None = None
@@ -79,28 +81,43 @@ class Settings:
     @property
     def compression_ratio(self) -> float | None:
         """The N of `compression=N`, or None. "auto" lays its shares out as N = 64 does, and then varies them."""
-        return None if isinstance(self.compressed, bool) else 64 if self.compressed == "auto" else self.compressed
+        if isinstance(self.compressed, bool):
+            return None
+        if self.compressed == "auto":
+            return 64
+        return self.compressed
 
     @property
     def steps_per_average(self) -> int:
-        """What rescaling divides the number of learners by.
+        """The steps between two averages, by which rescaling divides the number of learners.
 
         It is 1 with `compression=N`: each weight is averaged rarely, but the full factor gave a lower loss. Not with
         "auto", which may send exact weights.
         """
-        is_number = self.compression_ratio and self.compressed != "auto"
-        return 1 if is_number or self.topology is None else self.topology.local_steps
+        has_fixed_ratio = self.compression_ratio and self.compressed != "auto"
+        if has_fixed_ratio or self.topology is None:
+            return 1
+        return self.topology.local_steps
 
     @classmethod
     def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:
         """Return the settings for these averaging options. Local steps and the strength become part of the topology."""
-        compression = mixing.compression
+        compressed: bool | float | Literal["auto"]
+        if mixing.compression == "bfloat16":
+            compressed = True
+        elif mixing.compression == "none":
+            compressed = False
+        else:
+            compressed = mixing.compression
+        outer = None
+        if mixing.outer_lr is not None:
+            outer = Outer(mixing.outer_lr, mixing.outer_momentum)
         return cls(
-            lazy(graph, mixing.local_steps, mixing.mixing_strength),
-            compressed=True if compression == "bfloat16" else False if compression == "none" else compression,
+            topology=lazy(graph, mixing.local_steps, mixing.mixing_strength),
+            compressed=compressed,
             mixing_delay=mixing.mixing_delay,
-            mix_after_update=mixing.mix_after_update or mixing.outer_lr is not None,
-            outer=None if mixing.outer_lr is None else Outer(mixing.outer_lr, mixing.outer_momentum),
+            mix_after_update=mixing.mix_after_update or outer is not None,
+            outer=outer,
             mixing=mixing,
             **others,
         )
@@ -109,13 +126,22 @@ class Settings:
 class Algorithm(ABC):
     """A distributed optimization algorithm around a PyTorch optimizer and model. Constructing one is collective.
 
-    optimizer: the optimizer whose `param_groups` hold the learning rate.
-    topology: which learners mix their weights at each step; None if the algorithm mixes no weights.
-    topology_name: its name in results and saved states.
-    exposed_seconds: exposed communication of the last step: the time that computation did not hide.
-    asynchronous: whether learners take steps at their own pace, so that some take more than others.
-    averages_on_node: whether the learners of a node average first, and together send one model.
-    gradient_backend: what averages the gradients of SSGD in the training loop, "horovod" or "ddp". Otherwise None.
+    Args:
+        optimizer: Computes the update. Its `param_groups` hold the learning rate.
+        model: This learner's model. It gets rank 0's weights and buffers.
+        learners: The ranks that train together.
+        settings: The algorithm's options.
+
+    Attributes:
+        name: The algorithm's name in recipes, results and saved states.
+        parameters: The parameters that it trains.
+        step: The number of steps that it has taken.
+        asynchronous: Whether learners take steps at their own pace, so that some take more than others.
+        averages_on_node: Whether the learners of a node average first, and together send one model.
+        topology: Which learners mix their weights at each step. None if the algorithm mixes no weights.
+        topology_name: The topology's name in results and saved states.
+        gradient_backend: What averages the gradients of SSGD in the training loop, "horovod" or "ddp". Otherwise None.
+        exposed_seconds: The time of the last step's communication that computation did not hide.
     """
 
     name: str
@@ -139,43 +165,46 @@ class Algorithm(ABC):
 
     def named_weights(self) -> dict[str, torch.Tensor]:
         """Return the model's parameters, and those that the optimizer holds beside them."""
-        return self._common(self.model.named_parameters()) | self.parameters.named()
+        return self._synchronized(self.model.named_parameters()) | self.parameters.named()
 
-    def _common(self, named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+    def _synchronized(self, named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
         """Return these tensors of the model, `unwrapped`, except those that DDP is told to ignore, which stay local."""
-        own = ddp.ignored(self.model)
-        return dict(unwrapped((name, t) for name, t in named if id(t) not in own))
+        ignored = ddp.ignored(self.model)
+        kept = [(name, tensor) for name, tensor in named if id(tensor) not in ignored]
+        return dict(unwrapped(kept))
 
     def broadcast_weights(self) -> None:
         """Broadcast rank 0's weights and buffers to all learners. Collective.
 
         Raises ModelError as `broadcast_parameters` does.
         """
-        broadcast_parameters(self._common(self.model.named_buffers()) | self.named_weights(), self.learners)
+        buffers = self._synchronized(self.model.named_buffers())
+        broadcast_parameters(buffers | self.named_weights(), self.learners)
 
     def held_parameters(self) -> Iterator[torch.Tensor]:
         """Yield all parameters that the optimizer holds, frozen ones too."""
         return (p for group in self.optimizer.param_groups for p in group["params"])
 
     def find_parameters(self, before: Iterable[torch.Tensor] = ()) -> FlatParameters:
-        """Return the optimizer's trainable parameters: the model's in its order, then any that are not the model's.
+        """Return the optimizer's trainable parameters: the model's in its order, then any others. Collective.
 
-        before: parameters to include even if they have been frozen since.
+        Args:
+            before: Parameters to include even if they have been frozen since.
 
-        Collective. Raises ModelError if learners differ in their memory formats, since messages are in memory order.
+        Raises:
+            ModelError: If the learners' parameters differ in their memory formats.
         """
         known = {id(p) for p in before}
-        own = ddp.ignored(self.model)
-        held = {id(p): p for p in self.held_parameters() if (p.requires_grad or id(p) in known) and id(p) not in own}
-        of_model = [held.pop(id(p)) for p in self.model.parameters() if id(p) in held]
-        flat = FlatParameters(self.model, [*of_model, *held.values()])
-        pairs = zip(flat.named().items(), flat.strides, strict=True)
-        orders = {(name, p.shape): order for (name, p), order in pairs if p.dim() > 1}
-        gathered = self.learners.fixed_group.gather(orders)
-        for (rank, other), (key, order) in product(enumerate(gathered), gathered[0].items()):
-            if other.get(key, order) != order:
-                raise ModelError(f"learners 0 and {rank} must use the same memory format for {key[0]}")
-        return flat
+        ignored = ddp.ignored(self.model)
+        trained = {}
+        for p in self.held_parameters():
+            if (p.requires_grad or id(p) in known) and id(p) not in ignored:
+                trained[id(p)] = p
+        of_model = [trained.pop(id(p)) for p in self.model.parameters() if id(p) in trained]
+        beside_model = list(trained.values())
+        parameters = FlatParameters(self.model, of_model + beside_model)
+        _check_same_memory_formats(parameters, self.learners.fixed_group)
+        return parameters
 
     def network(self, module: nn.Module) -> nn.Module:
         """Return the module to call in training forward passes: `module`, or a wrapper such as DDP. Collective."""
@@ -186,9 +215,12 @@ class Algorithm(ABC):
         """Start this step's communication. Afterwards the model holds the weights at which to take the gradient."""
 
     def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
-        """Return the context for the forward and backward passes of one micro-batch. is_last: of its step.
+        """Return the context for the forward and backward passes of one micro-batch.
 
         It only saves communication: without it, DDP averages the gradients in every backward pass.
+
+        Args:
+            is_last: Whether this is the last micro-batch of its step.
         """
         return nullcontext()
 
@@ -205,9 +237,11 @@ class Algorithm(ABC):
 
     @abstractmethod
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
-        """Return the bytes that this learner sends at `step`, or others read from it.
+        """Return the bytes that this learner sends in a step, or that others read from it.
 
-        between_nodes: count only what goes to other nodes.
+        Args:
+            step: The step, which decides who its partners are.
+            between_nodes: Whether to count only what goes to other nodes.
         """
 
     @property
@@ -217,10 +251,12 @@ class Algorithm(ABC):
 
     @property
     def codes_means(self) -> Coding:
-        """Whether means of the weights travel as codes, as the exchanges do."""
-        if self.topology is not None and self.settings.compressed == "auto":
+        """Whether means of the weights are sent compressed, as the exchanges are."""
+        if self.topology is None:
+            return False
+        if self.settings.compressed == "auto":
             return "auto"
-        return self.topology is not None and self.settings.compression_ratio is not None
+        return self.settings.compression_ratio is not None
 
     @property
     def staleness(self) -> Counter[int] | None:
@@ -236,7 +272,7 @@ class Algorithm(ABC):
         return None
 
     def settle(self) -> None:
-        """Between steps: return when no other learner will change this one's weights. Collective.
+        """Wait, between two steps, until no other learner will change this one's weights. Collective.
 
         Only asynchronous algorithms have anything to wait for.
         """
@@ -277,27 +313,52 @@ class Algorithm(ABC):
         return None
 
 
+def _check_same_memory_formats(parameters: FlatParameters, learners: Learners) -> None:
+    """Raise ModelError if learners lay a parameter out differently, since messages are in memory order. Collective."""
+    own = {}
+    for (name, p), strides in zip(parameters.named().items(), parameters.strides, strict=True):
+        if p.dim() > 1:
+            own[name, p.shape] = strides
+    gathered = learners.gather(own)
+    for rank, other in enumerate(gathered):
+        for (name, shape), strides in gathered[0].items():
+            if other.get((name, shape), strides) != strides:
+                raise ModelError(f"learners 0 and {rank} must use the same memory format for {name}")
+
+
 def _check_same_model(model: dict[str, Any], saved: dict[str, Any]) -> None:
     """Raise ModelError if a tensor of one state dict is missing from the other, or has another shape there."""
-    model_shapes, saved_shapes = (
-        {k: tuple(v.shape) for k, v in state.items() if isinstance(v, torch.Tensor)} for state in (model, saved)
-    )
+    model_shapes = _shapes(model)
+    saved_shapes = _shapes(saved)
     for name in model_shapes | saved_shapes:
-        if model_shapes.get(name) != saved_shapes.get(name):
-            shapes = f"{saved_shapes.get(name, 'missing')} there and {model_shapes.get(name, 'missing')} here"
-            raise ModelError(f"the checkpoint is of another model: {name} is {shapes}")
+        here = model_shapes.get(name, "missing")
+        there = saved_shapes.get(name, "missing")
+        if here != there:
+            raise ModelError(f"the checkpoint is of another model: {name} is {there} there and {here} here")
+
+
+def _shapes(state: dict[str, Any]) -> dict[str, tuple[int, ...]]:
+    return {name: tuple(value.shape) for name, value in state.items() if isinstance(value, torch.Tensor)}
 
 
 def copy_state(state: Any) -> Any:
     """Return a copy of the state in host memory. (deepcopy would copy the whole buffer behind a view.)"""
-    return map_state(lambda leaf: leaf.detach().to("cpu", copy=True) if isinstance(leaf, torch.Tensor) else leaf, state)
+    return map_state(_copy_to_host, state)
+
+
+def _copy_to_host(value: Any) -> Any:
+    if isinstance(value, torch.Tensor):
+        return value.detach().to("cpu", copy=True)
+    return value
 
 
 def map_state(change: Callable[[Any], Any], state: Any) -> Any:
     """Return `state`, nested dictionaries and lists, with `change` applied to every other value."""
     if isinstance(state, dict):
         return {key: map_state(change, value) for key, value in state.items()}
-    return [map_state(change, value) for value in state] if isinstance(state, list) else change(state)
+    if isinstance(state, list):
+        return [map_state(change, value) for value in state]
+    return change(state)
 
 
 def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -> None:
@@ -305,18 +366,30 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
 
     A tensor that is equal on all learners is not sent: a pretrained model would take minutes over a slow link.
 
-    Raises ModelError, on all learners, if names, shapes or dtypes differ between them, or a tensor cannot be written
-    to.
+    Raises:
+        ModelError: On all learners, if names, shapes or dtypes differ between them, or a tensor cannot be written to.
     """
-    for name, t in tensors.items():
-        if t.layout != torch.strided or any(size > 1 and not t.stride(axis) for axis, size in enumerate(t.shape)):
+    for name, tensor in tensors.items():
+        if not _is_writable(tensor):
             raise ModelError(f"{name} is sparse, or expanded from fewer numbers: register a dense copy of it")
     learners = learners.fixed_group  # the others of an elastic job get their weights when they join
+
     layout = " ".join(f"{name}{tuple(t.shape)}{t.dtype}{t.requires_grad}" for name, t in tensors.items())
-    own = {name: checksum([t]) for name, t in tensors.items() if not is_wrapper(t)}
-    layouts, checksums = zip(*learners.gather((hashlib.sha256(layout.encode()).hexdigest(), own)), strict=True)
-    if different := [rank for rank, other in enumerate(layouts) if other != layouts[0]]:
-        raise ModelError(f"the model of learner {different[0]} differs from learner 0's in parameter names or shapes")
+    own_layout = hashlib.sha256(layout.encode()).hexdigest()
+    own_checksums = {name: checksum([t]) for name, t in tensors.items() if not is_wrapper(t)}
+    layouts, checksums = zip(*learners.gather((own_layout, own_checksums)), strict=True)
+    for rank, other in enumerate(layouts):
+        if other != layouts[0]:
+            raise ModelError(f"the model of learner {rank} differs from learner 0's in parameter names or shapes")
+
     for name, tensor in tensors.items():
-        if name not in own or any(other[name] != own[name] for other in checksums):
+        is_equal = name in own_checksums and all(other[name] == own_checksums[name] for other in checksums)
+        if not is_equal:
             learners.broadcast_(tensor)
+
+
+def _is_writable(tensor: torch.Tensor) -> bool:
+    """Return whether each element has its own memory, unlike those of a sparse or an expanded tensor."""
+    if tensor.layout != torch.strided:
+        return False
+    return all(size <= 1 or stride != 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True))

@@ -1,4 +1,4 @@
-"""Gradient averaging for SSGD: the interface, and the implementation for user scripts."""
+"""Average SSGD's gradients over learners: the interface, and the implementation for user scripts."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
@@ -21,9 +21,10 @@ from horovod_dpsgd.pytorch import ddp
 class Gradients(ABC):
     """Averages the gradients of an algorithm's parameters. Creating and closing an instance is collective.
 
-    backend: see `Algorithm.gradient_backend`.
-    exposed_seconds: how long the last average took after the backward pass.
-    uneven: the `Join` context manager, if DistributedDataParallel handles uneven inputs.
+    Attributes:
+        backend: The same as `Algorithm.gradient_backend`.
+        exposed_seconds: How long the last average took after the backward pass.
+        uneven: The `Join` context manager, if DistributedDataParallel handles uneven inputs.
     """
 
     backend: str | None = None
@@ -35,9 +36,10 @@ class Gradients(ABC):
 
     @abstractmethod
     def average(self, has_own: bool) -> bool:
-        """Leave the mean gradient in `p.grad`; return whether all learners can apply it. Collective.
+        """Leave the mean gradient in `p.grad`, and return whether all learners can apply it. Collective.
 
-        has_own: False if this learner has no batch, or its gradients have overflowed.
+        Args:
+            has_own: False if this learner has no batch, or its gradients have overflowed.
         """
 
     def network(self, module: nn.Module) -> nn.Module:
@@ -77,9 +79,11 @@ class AfterBackward(Gradients):
         self._left_out = ddp.ignored(algorithm.model)  # ids of parameters
 
     def take_ddp(self, models: Sequence[DistributedDataParallel], is_uneven: bool) -> None:
-        """Leave the averaging of gradients to these models. Only the first call has an effect.
+        """Leave the averaging of gradients to the script's DDP. Only the first call has an effect.
 
-        is_uneven: support uneven inputs with `Join`, which adds two small all-reduces to each forward pass.
+        Args:
+            models: The script's DDP modules.
+            is_uneven: Whether to support uneven inputs by `Join`, which adds two small all-reduces to a forward pass.
         """
         averaging = [model for model in models if not isinstance(model, ddp.Unsynchronized)]
         if averaging and not self._ddp:
@@ -93,20 +97,23 @@ class AfterBackward(Gradients):
         return [p for p in trained if id(p) not in self._left_out]
 
     def average(self, has_own: bool) -> bool:
-        if late := self.late():
+        late = self.late()
+        if late:
             learners = self.algorithm.learners
             wait = partial(learners.wait_until, what="the sum of the gradients")
             kinds = torch.tensor(gradient_kinds(late, has_own), dtype=torch.int32, device="cpu")
             wait(self._group.on_host.all_reduce(kinds))
             average_gradients(late, has_own, kinds.tolist(), learners.size, self._group, wait)
-        # Now they are equal everywhere: if they are not finite, nobody takes the update
+        if has_own:
+            return True
+        # The gradients are now equal everywhere. If they are not finite, nobody takes the update.
         gradients = (p.grad for p in self.algorithm.held_parameters() if p.grad is not None)
-        return has_own or all(bool(g.to_dense().isfinite().all()) for g in gradients)
+        return all(bool(gradient.to_dense().isfinite().all()) for gradient in gradients)
 
     def close(self) -> None:
         self._group.free()
         if self.uneven is not None:
-            Join(self._ddp, enable=False)
+            Join(self._ddp, enable=False)  # constructing it is what turns the models' join hooks off
 
 
 def gradient_kinds(parameters: list[Tensor], has_own: bool) -> list[tuple[bool, bool]]:
@@ -124,22 +131,33 @@ def average_gradients(
     group: Group,
     wait: Callable[[Done], None],
 ) -> None:
-    """Set each gradient to its sum over the group, divided by `divisor`. has_own: False adds zeros. Collective.
+    """Set each gradient to its sum over a group, divided by `divisor`. Collective.
 
     A gradient that no rank has becomes None, and one that is sparse on all that have it stays sparse.
-    kinds: the sums of `gradient_kinds` over the group.
+
+    Args:
+        parameters: The parameters, in the same order on all ranks.
+        has_own: Whether this rank adds its gradients. Otherwise it adds zeros.
+        kinds: The sums of `gradient_kinds` over the group.
+        divisor: The number of ranks that count in the mean.
+        group: The ranks to sum over.
+        wait: Waits for an all-reduce.
     """
+    dense: list[Tensor] = []
+    owners: list[tuple[Tensor, bool]] = []  # of each dense gradient: its parameter, and whether to make it sparse again
     own = [p.grad if has_own else None for p in parameters]
-    dense: list[tuple[Tensor, Tensor, bool]] = []
-    for p, g, (given, sparse) in zip(parameters, own, kinds, strict=True):
+    for p, gradient, (ranks_with_gradient, ranks_with_sparse) in zip(parameters, own, kinds, strict=True):
         p.grad = None
-        if given:
-            dense.append((p, torch.zeros_like(p) if g is None else g.to_dense(), sparse == given))
-    wide = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
-    limit = scratch_elements(sum(p.nbytes for p in parameters), wide)
+        if ranks_with_gradient:
+            dense.append(torch.zeros_like(p) if gradient is None else gradient.to_dense())
+            owners.append((p, ranks_with_sparse == ranks_with_gradient))
+
+    sum_dtype = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
+    limit = scratch_elements(sum(p.nbytes for p in parameters), sum_dtype)
     with group.in_sequence(wait) as finish:
-        for total in in_buckets([g for _, g, _ in dense], limit, wide, group.device):
+        for total in in_buckets(dense, limit, sum_dtype, group.device):
             finish(group.all_reduce(total))
             total.div_(divisor)
-    for p, g, is_sparse in dense:
-        p.grad = g.to_sparse(1) if is_sparse else g
+
+    for (p, is_sparse), mean in zip(owners, dense, strict=True):
+        p.grad = mean.to_sparse(1) if is_sparse else mean

@@ -1,4 +1,4 @@
-"""SSGD's gradients, averaged by PyTorch's DistributedDataParallel: under torchrun, or where Horovod cannot.
+"""Average SSGD's gradients with PyTorch's DistributedDataParallel: under torchrun, or where Horovod cannot.
 
 For slow links PyTorch's PowerSGD (Vogels et al. 2019, arXiv 1905.13727) sends each gradient matrix as a product of two
 low-rank factors, and adds the approximation error to the next gradient.
@@ -29,34 +29,44 @@ FIRST_COMPRESSED = 10  # the first compressed step. PyTorch allows 2, but early 
 
 
 class ByDDP(Gradients):
+    """Wraps the network in DDP, which averages the gradients during the backward pass."""
+
     backend = "ddp"
     _compression: PowerSGDState | None = None
     _hooks: Sequence[RemovableHandle] = ()
 
     def network(self, module: nn.Module) -> nn.Module:
-        learners = self.algorithm.learners
-        parameters = self.algorithm.parameters
         settings = self.algorithm.settings
-        learners.group.make_default()
-        if not distributed.is_initialized():  # MPI connects the learners
-            has_nccl = can_use_nccl(learners.group, parameters.device if parameters.device.type == "cuda" else None)
-            process_group.start(learners, "cpu:gloo,cuda:nccl" if has_nccl else "gloo")
-        limit = timedelta(seconds=learners.stall_timeout) if learners.stall_timeout else None
-        group = distributed.new_group(timeout=limit)
-        rank = settings.power_sgd_rank
-        # PowerSGD sends in callbacks. gloo pairs messages by their order, which several buckets do not keep
-        options = {"bucket_cap_mb": 1 + parameters.nbytes // 2**20} if rank else {}
+        group = self._new_process_group()
+        options = {}
+        if settings.power_sgd_rank:
+            # PowerSGD sends in callbacks. gloo pairs messages by their order, which several buckets do not keep.
+            options["bucket_cap_mb"] = 1 + self.algorithm.parameters.nbytes // 2**20
         if "init_sync" in inspect.signature(DistributedDataParallel).parameters:  # PyTorch 2.4 lacks it
             options["init_sync"] = False  # the algorithm has made the weights equal
-        network = self._network = _AllowingUnused(module, process_group=group, **options)
-        self._hooks = network.hooks
-        if rank:
-            self._compression = PowerSGDState(group, rank, FIRST_COMPRESSED, random_seed=settings.seed)
-            network.register_comm_hook(self._compression, powerSGD_hook)
+        self._network = _AllowingUnused(module, process_group=group, **options)
+        self._hooks = self._network.hooks
+
+        if settings.power_sgd_rank:
+            self._compression = PowerSGDState(
+                group, settings.power_sgd_rank, FIRST_COMPRESSED, random_seed=settings.seed
+            )
+            self._network.register_comm_hook(self._compression, powerSGD_hook)
         elif settings.compressed:
-            # DDP refuses this hook by its name without NCCL, although gloo adds bfloat16 too
-            network.register_comm_hook(group, lambda group, bucket: bf16_compress_hook(group, bucket))
-        return network
+            # DDP refuses this hook by its name without NCCL, although gloo adds bfloat16 too.
+            self._network.register_comm_hook(group, lambda group, bucket: bf16_compress_hook(group, bucket))
+        return self._network
+
+    def _new_process_group(self) -> Any:
+        """Return a process group of all learners, with their stall timeout. Collective."""
+        learners = self.algorithm.learners
+        learners.group.make_default()
+        if not distributed.is_initialized():  # MPI connects the learners
+            device = self.algorithm.parameters.device
+            has_nccl = can_use_nccl(learners.group, device if device.type == "cuda" else None)
+            process_group.start(learners, "cpu:gloo,cuda:nccl" if has_nccl else "gloo")
+        timeout = timedelta(seconds=learners.stall_timeout) if learners.stall_timeout else None
+        return distributed.new_group(timeout=timeout)
 
     def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
         return nullcontext() if is_last else self._network.no_sync()
@@ -68,7 +78,7 @@ class ByDDP(Gradients):
 
     def compression(self, step: int) -> float:
         if self._compression is None and self.algorithm.settings.compressed:
-            return self.algorithm.parameters.dtype.itemsize / 2
+            return self.algorithm.parameters.dtype.itemsize / 2  # bfloat16
         if self._compression is None or step <= FIRST_COMPRESSED:
             return 1.0
         rate, *_ = self._compression.compression_stats()
@@ -100,7 +110,8 @@ class _AllowingUnused(DistributedDataParallel):
         ]
 
     def _note_gradient(self, key: int, _gradients: object) -> None:
-        self._is_averaged = self._awaited.pop(key, None) is not None and not self._awaited
+        was_awaited = self._awaited.pop(key, None) is not None
+        self._is_averaged = was_awaited and not self._awaited
         self.last_gradient_at = time.perf_counter()
         if self._is_averaged and self._timeline:  # the rest of the pass is DDP's wait for the mean
             backward.call_at_end(partial(self._timeline.switch, self._timeline.activity))
@@ -127,5 +138,8 @@ class _AllowingUnused(DistributedDataParallel):
         self.require_forward_param_sync = True
 
     def _finish_all_reduce(self) -> None:
-        if unused := list(self._awaited.values()):
-            torch.autograd.backward(unused, [p.new_zeros(()).expand_as(p) for p in unused])
+        """Give a gradient of zeros to each parameter that DDP still waits for."""
+        unused = list(self._awaited.values())
+        if unused:
+            zeros = [p.new_zeros(()).expand_as(p) for p in unused]
+            torch.autograd.backward(unused, zeros)

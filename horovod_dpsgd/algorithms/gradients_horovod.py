@@ -1,4 +1,4 @@
-"""SSGD's gradients, averaged by Horovod's all-reduce during the backward pass."""
+"""Average SSGD's gradients with Horovod's all-reduce, during the backward pass."""
 
 import atexit
 import math
@@ -21,6 +21,8 @@ BUCKET_BYTES = 25 * 2**20  # the default of PyTorch's DistributedDataParallel
 
 
 class ByHorovod(Gradients):
+    """Lets the hooks of a `hvd.DistributedOptimizer` average the gradients. It starts Horovod if that is needed."""
+
     backend = "horovod"
 
     def __init__(self, algorithm: Algorithm) -> None:
@@ -72,7 +74,8 @@ def buckets(parameters: Sequence[Tensor], nbytes: int = BUCKET_BYTES) -> list[li
     time. This changes the rounding of sums, so two runs with the same seed drift apart. Fixed buckets make runs
     repeatable, and still overlap with the backward pass.
     """
-    return grouped(parameters[::-1], [p.nbytes for p in parameters[::-1]], nbytes)
+    last_first = parameters[::-1]
+    return grouped(last_first, [p.nbytes for p in last_first], nbytes)
 
 
 def _configure(stall_timeout: float) -> None:
@@ -80,5 +83,7 @@ def _configure(stall_timeout: float) -> None:
     os.environ.setdefault("HOROVOD_DISABLE_GROUP_FUSION", "1")
     if stall_timeout:
         # Horovod ends the job only if it checks for stalls at shorter intervals than the time it allows
-        os.environ.setdefault("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", str(max(2, math.ceil(stall_timeout))))
-        os.environ.setdefault("HOROVOD_STALL_CHECK_TIME_SECONDS", str(max(1, min(60, int(stall_timeout / 2)))))
+        shutdown_seconds = max(2, math.ceil(stall_timeout))
+        check_seconds = max(1, min(60, int(stall_timeout / 2)))
+        os.environ.setdefault("HOROVOD_STALL_SHUTDOWN_TIME_SECONDS", str(shutdown_seconds))
+        os.environ.setdefault("HOROVOD_STALL_CHECK_TIME_SECONDS", str(check_seconds))

@@ -33,7 +33,11 @@ Optimizer = torch.optim.Optimizer
 class Phase(IntEnum):
     """The phases of a training step, in order."""
 
-    FORWARD, BACKWARD, STEP, UPDATE, JOIN = range(5)
+    FORWARD = 0
+    BACKWARD = 1
+    STEP = 2
+    UPDATE = 3
+    JOIN = 4
 
 
 class RankStatus(NamedTuple):
@@ -52,10 +56,16 @@ class RankStatus(NamedTuple):
 
 
 class LearnerGradients:
-    """The gradients of all models and optimizers of a learner. Creating one is collective among its ranks.
+    """Averages the gradients of all models and optimizers of a learner. Creating one is collective among its ranks.
 
-    ranks: those of the learner. on_host, group: the same ranks, for tensors in host memory and for the gradients.
-    process_group: the same ranks, for DDP. Without one, DDP's buckets are not used.
+    Args:
+        ranks: The ranks of the learner.
+        on_host: The same ranks, for tensors in host memory.
+        device: The device of the gradients.
+        process_group: The same ranks, for DDP. Without one, DDP's buckets are not used.
+
+    Attributes:
+        group: The same ranks, for the gradients.
     """
 
     def __init__(
@@ -68,7 +78,8 @@ class LearnerGradients:
             self.group = connect_gpus(ranks, device)
         else:
             self.group = duplicate_for(ranks.group, device, otherwise=on_host)
-        self._has_joined = self._is_paused = False
+        self._has_joined = False
+        self._is_paused = False
         self._models: dict[Optimizer, nn.Module] = {}
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
         self._left_out: set[int] = set()  # ids of the parameters that a DDP of the learner's own averages
@@ -96,8 +107,11 @@ class LearnerGradients:
     def restrict_ddp(self, models: Sequence[DistributedDataParallel]) -> None:
         """Let these models average within the learner. From now on every backward pass averages what they leave."""
         self._add_hooks()
-        for model in (model for model in models if model not in self._ddp):
-            self._ddp[ddp.keep_within(model, self._process_group, self._are_all_in_forward)] = ddp.in_buckets(model)
+        for model in models:
+            if model not in self._ddp:
+                ids = ddp.in_buckets(model)
+                restricted = ddp.keep_within(model, self._process_group, self._are_all_in_forward)
+                self._ddp[restricted] = ids
 
     def skip_ddp_parameters(self, models: Sequence[DistributedDataParallel]) -> None:
         """Like `restrict_ddp`, for models whose process group is the learner already. They stay as they are."""
@@ -133,7 +147,10 @@ class LearnerGradients:
     def _parameters(self) -> list[Tensor]:
         """Return all parameters, in the same order on all ranks. Clipping also counts those without an optimizer."""
         ignored = self._ignored()
-        everything = (p for it, model in self._models.items() for p in (*model.parameters(), *parameters_of(it)))
+        everything: list[Tensor] = []
+        for optimizer, model in self._models.items():
+            everything.extend(model.parameters())
+            everything.extend(parameters_of(optimizer))
         return [p for p in dict.fromkeys(everything) if id(p) not in ignored]
 
     def _ignored(self) -> set[int]:
@@ -149,35 +166,45 @@ class LearnerGradients:
         self._consumed.discard(key)
         if not self._is_paused:
             self._fresh.add(key)
-            if self._pass != (current := backward.current_pass()):
+            current = backward.current_pass()
+            if current != self._pass:
                 self._pass = current
                 backward.call_at_end(self._after_backward)
 
     def _after_backward(self) -> None:
+        """Average the gradients of a backward pass that DDP has not averaged."""
         fresh = self._fresh
         self._fresh = set()
         used = [model for model, ids in self._ddp.items() if ids & fresh]
-        for model in (model for model in used if model.is_reducing):
-            self._averaged |= self._ddp[model]
-            model.is_reducing = backward.is_nested()
-        is_due = fresh and all(model.expects_mean for model in used)  # a nested pass may have left nothing
         for model in used:
-            model.expects_mean &= backward.is_nested()
-        if is_due and (local := self._unaveraged(self._parameters()) - self._consumed):
-            self._sync(Phase.BACKWARD, local)
+            if model.is_reducing:
+                self._averaged |= self._ddp[model]
+                model.is_reducing = backward.is_nested()
+        is_due = fresh and all(model.expects_mean for model in used)  # a nested pass may have left nothing
+        if used and not backward.is_nested():
+            for model in used:
+                model.expects_mean = False
+        if is_due:
+            local = self._unaveraged(self._parameters()) - self._consumed
+            if local:
+                self._sync(Phase.BACKWARD, local)
 
     def _unaveraged(self, parameters: Iterable[Tensor]) -> set[int]:
         """Return the ids of those parameters whose gradients have not been averaged yet."""
         ids = {id(p) for p in parameters if p.grad is not None} - self._averaged
-        return set() if self._has_joined or not ids else ids - self._ignored()
+        if self._has_joined or not ids:
+            return set()
+        return ids - self._ignored()
 
     # Synchronization
 
     def synchronize(self, phase: Phase, optimizer: Optimizer | None = None, update: bool = True) -> RankStatus:
-        """Return when no rank is in an earlier phase, and the gradients of `optimizer` are averaged. Collective.
+        """Wait until no rank is in an earlier phase, and the gradients of `optimizer` are averaged. Collective.
 
-        In `Phase.JOIN` it returns as soon as other ranks begin a step, or all have joined.
-        update: False if this rank wants to skip the update.
+        Args:
+            phase: This rank's phase. In `Phase.JOIN` it returns when other ranks begin a step, or all have joined.
+            optimizer: The optimizer that this rank is about to step, if any.
+            update: False if this rank wants to skip the update.
         """
         local = self._unaveraged(parameters_of(optimizer)) if optimizer else set()
         status = self._sync(phase, local, optimizer, update)
@@ -203,14 +230,29 @@ class LearnerGradients:
     def _sync(
         self, phase: Phase, local: set[int], optimizer: Optimizer | None = None, update: bool = True
     ) -> RankStatus:
+        """Exchange statuses until the other ranks have caught up, and take part in any average that one of them needs.
+
+        Args:
+            local: The ids of the parameters whose gradients this rank wants averaged.
+        """
         index = list(self._models).index(optimizer) if optimizer else -1
         has_batch = not self._has_joined
-        lr = float(optimizer.param_groups[0].get("lr") or 0) if optimizer and phase is Phase.UPDATE else 0
+        lr = 0.0
+        if optimizer and phase is Phase.UPDATE:
+            lr = float(optimizer.param_groups[0].get("lr") or 0)
         own = RankStatus(
-            -phase, phase, index, is_stepping=has_batch and phase >= Phase.STEP, has_joined=self._has_joined,
-            needs_average=bool(local) or phase is Phase.BACKWARD, skips_update=has_batch and not update,
-            rank_with_batch=self.ranks.rank if has_batch else -1, minus_lr=-lr, lr=lr,
-        )  # fmt: skip
+            minus_phase=-phase,
+            phase=phase,
+            optimizer=index,
+            is_stepping=has_batch and phase >= Phase.STEP,
+            has_joined=self._has_joined,
+            needs_average=bool(local) or phase is Phase.BACKWARD,
+            skips_update=has_batch and not update,
+            rank_with_batch=self.ranks.rank if has_batch else -1,
+            minus_lr=-lr,
+            lr=lr,
+        )
+        awaited = Phase.STEP if phase is Phase.JOIN else phase
         while True:
             numbers = torch.tensor(own, dtype=torch.float64, device="cpu")
             self.wait(self._on_host.all_reduce(numbers, largest=True))
@@ -223,26 +265,34 @@ class LearnerGradients:
                 )
             if status.needs_average and earliest != Phase.FORWARD:
                 self._average(local)
-            if earliest >= (Phase.STEP if phase is Phase.JOIN else phase):
+            if earliest >= awaited:
                 return status
 
     def _average(self, local: set[int]) -> None:
+        """Average the gradients that any rank asks for, and the loss. This rank asks for those with ids in `local`."""
         parameters = self._parameters()
         has_batch = not self._has_joined
         # One all-reduce carries all counts: a row for the ranks with batches and their loss, and one for each parameter
-        own_kinds = zip(parameters, gradient_kinds(parameters, has_batch), strict=True)
-        rows = [(1, self._loss, 0) if has_batch else (0, 0, 0), *((id(p) in local, *kind) for p, kind in own_kinds)]
+        rows = [(1, self._loss, 0) if has_batch else (0, 0, 0)]
+        for p, (has_gradient, is_sparse) in zip(parameters, gradient_kinds(parameters, has_batch), strict=True):
+            rows.append((id(p) in local, has_gradient, is_sparse))
         sums = torch.tensor(rows, dtype=torch.float64, device="cpu")
         self.wait(self._on_host.all_reduce(sums))
-        (with_batches, loss, _), *counts = sums.tolist()
-        self._loss = loss / with_batches
-        chosen = [p for p, (is_needed, *_) in zip(parameters, counts, strict=True) if is_needed]
+        (ranks_with_batches, loss, _), *counts = sums.tolist()
+        self._loss = loss / ranks_with_batches
+
+        chosen = []
+        kinds = []
+        for p, (is_needed, *kind) in zip(parameters, counts, strict=True):
+            if is_needed:
+                chosen.append(p)
+                kinds.append(kind)
         if chosen:
-            kinds = [kind for is_needed, *kind in counts if is_needed]
-            average_gradients(chosen, has_batch, kinds, int(with_batches), self.group, self.wait)
+            average_gradients(chosen, has_batch, kinds, int(ranks_with_batches), self.group, self.wait)
         self._averaged |= set(map(id, chosen))
-        for p in chosen if self._has_joined else ():
-            p.grad = None  # or the script's next backward pass might add to them
+        if self._has_joined:
+            for p in chosen:
+                p.grad = None  # or the script's next backward pass might add to them
         if self._hooks and not all(p in self._hooks for p in chosen):
             self._add_hooks()  # they have been unfrozen or added
 

@@ -21,7 +21,8 @@ SEARCH_STEPS = 20  # many optimizers make their copies in the first step that is
 class Masters:
     """The master weights of one optimizer.
 
-    of: each parameter that has a master copy, and the copy, by the parameter's id.
+    Attributes:
+        of: For the id of each parameter that has a master copy, that parameter and the copy.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:
@@ -42,8 +43,10 @@ class Masters:
             held = set(parameters_of(member))
             known = places.get(member)
             narrow = [p for p in all_narrow if p in held]
+            if not narrow:
+                continue
             by_place: defaultdict[Place, list[tuple[Tensor | None, Tensor]]] = defaultdict(list)
-            for place, owner, t in tensors_in(member) if narrow else ():
+            for place, owner, t in tensors_in(member):
                 if t.dtype in (torch.float32, torch.float64) and known in (None, place):
                     by_place[place].append((owner, t))
             for place, candidates in by_place.items():
@@ -72,4 +75,5 @@ class Masters:
 
 
 def is_narrow(p: Tensor) -> bool:
+    """Return whether a parameter has 16 bits, so that an optimizer may keep a master copy of it."""
     return p.dtype in (torch.bfloat16, torch.float16)

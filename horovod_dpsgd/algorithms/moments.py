@@ -1,4 +1,4 @@
-"""`mix_moments`: average DPSGD's optimizer state like the weights. By default it stays local to each learner.
+"""Average DPSGD's optimizer state like the weights (`mix_moments`). By default it stays local to each learner.
 
     m_s,j(t) = sum_k T_t[j,k] m_k(t)      for momentum, and for both moments of Adam, AdamW and LAMB
 
@@ -39,7 +39,9 @@ class MixedMoments:
         for group in optimizer.param_groups:
             if not names or group.get("momentum") == 0 or group.get("dampening") or group.get("amsgrad"):
                 raise ValueError(f"{type(optimizer).__name__} with these settings has no moments that can be averaged")
-            for p in filter(lambda p: p.requires_grad, group["params"]):
+            for p in group["params"]:
+                if not p.requires_grad:
+                    continue
                 optimizer.state[p] = _first_state(p, group) | optimizer.state[p]
                 for name in names:
                     # Exchanges need the parameter's strides, but torch gives momentum those of the gradient

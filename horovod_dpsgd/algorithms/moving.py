@@ -1,4 +1,4 @@
-"""Moving averages of weights inside a model: the momentum encoder of MoCo and BYOL, or a teacher.
+"""Find moving averages of weights inside a model: the momentum encoder of MoCo and BYOL, or a teacher.
 
 They are frozen parameters or buffers, so they are not exchanged. They still differ between learners, because the
 weights that they track differ.
@@ -42,16 +42,24 @@ class Followers:
         """Return the tensors that differ between learners, except `buffers` that follow no weight. Collective."""
         masks = {id(b) for b in self.buffers if not self.follows(b)}
         gathered = learners.gather([(fingerprint(t), id(t) in masks) for t in tensors])
-        pairs = zip(tensors, zip(*gathered, strict=True), strict=True)
-        return [t for t, everyone in pairs if len(set(everyone)) > 1 and not any(is_mask for _, is_mask in everyone)]
+        chosen = []
+        for tensor, of_learners in zip(tensors, zip(*gathered, strict=True), strict=True):
+            differs = len(set(of_learners)) > 1
+            if differs and not any(is_mask for _, is_mask in of_learners):
+                chosen.append(tensor)
+        return chosen
 
 
 def moving_averages(
     model: nn.Module, others: Sequence[nn.Module], trained: Iterable[Tensor], learners: Learners
 ) -> list[Tensor]:
-    """Return the frozen parameters of the model, and the moving averages in buffers, that differ between learners.
+    """Return the model's frozen parameters and the moving averages in buffers that differ between learners. Collective.
 
-    Collective. trained: the parameters that are not frozen.
+    Args:
+        model: The model that is trained.
+        others: More modules whose buffers may be moving averages of its weights.
+        trained: The parameters that are not frozen.
+        learners: The ranks to compare.
     """
     known = {id(p) for p in trained}
     frozen = [p for p in model.parameters() if id(p) not in known and p.is_floating_point() and not is_wrapper(p)]
@@ -73,7 +81,11 @@ def fingerprints(tensors: Iterable[Tensor]) -> Tensor:
 def _words(t: Tensor) -> Tensor:
     """Return the values in row-major order as 32-bit integers, or as bytes if they do not fill these."""
     data = t.detach().contiguous().as_strided((t.numel(),), (1,)).view(torch.uint8)
-    return data if len(data) % 4 else (data.clone() if data.storage_offset() % 4 else data).view(torch.int32)
+    if len(data) % 4:
+        return data
+    if data.storage_offset() % 4:
+        data = data.clone()  # a view as int32 must be aligned
+    return data.view(torch.int32)
 
 
 def _hash(words: Tensor) -> Tensor:
@@ -84,7 +96,8 @@ def _hash(words: Tensor) -> Tensor:
     rows = words.unfold(0, ROW, ROW)
     rest = words[len(words) // ROW * ROW :]
     # The products take twice the memory of a part. Those of a CPU stay in its cache, and a GPU has few launches
-    parts = rows.split(4) if words.is_cpu else rows.chunk(min(16, len(words) // MIN_SCRATCH + 1))
+    gpu_parts = min(16, len(words) // MIN_SCRATCH + 1)
+    parts = rows.split(4) if words.is_cpu else rows.chunk(gpu_parts)
     products = keys.new_empty(parts[0].shape)
     sums = [products[: len(part)].copy_(part).mul_(keys).sum(1) for part in parts]
     return _hash(_words(torch.cat([*sums, _hash(rest)])))

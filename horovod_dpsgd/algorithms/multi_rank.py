@@ -1,4 +1,4 @@
-"""Learners of k ranks with equal weights (`ranks_per_learner`): eq. 2, with the union of the ranks' batches.
+"""Let k ranks with equal weights form one learner (`ranks_per_learner`): eq. 2, with the union of their batches.
 
     g_j = the mean of the gradients of learner j's ranks          an all-reduce inside the learner
     w_j = sum_l T_t[j,l] w_l                                      each rank mixes 1/k of it, then all gather the rest
@@ -8,6 +8,7 @@ So a learner sends one model per step, and all its ranks hold the same weights a
 the exchange, such as the mean of the weights and checkpoints, each rank counts as a learner of its own.
 """
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -32,31 +33,44 @@ _gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner s
 
 
 class Replicated(Replica):
-    """learners: all ranks of the job. members: the ranks of each learner.
+    """A learner whose ranks all hold the whole model, as under DDP. Each of them exchanges one row of the weights.
 
-    updated_by: the rank of this learner that broadcast its update to ranks without batches, or None.
+    Args:
+        optimizer: This rank's optimizer.
+        model: This rank's model.
+        learners: All ranks of the job.
+        members: The ranks of each learner.
+
+    Attributes:
+        gradients: Averages the gradients among this learner's ranks.
+        updated_by: The rank of this learner that has broadcast its update to ranks without batches, or None.
     """
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, members: list[list[int]]
     ) -> None:
         super().__init__(optimizer, model, learners)
-        (own,) = (ranks for ranks in members if learners.rank in ranks)
-        self.rank = own.index(learners.rank)
-        self.size = len(own)
-        self.topology_suffix = f" of {len(own)} ranks each"
+        (own_ranks,) = (ranks for ranks in members if learners.rank in ranks)
+        self.rank = own_ranks.index(learners.rank)
+        self.size = len(own_ranks)
+        self.topology_suffix = f" of {self.size} ranks each"
         self.state_key = f"share {self.rank} of {self.size}"
         self.counterparts = learners.counterparts([ranks[self.rank] for ranks in members])
         self.updated_by: int | None = None
-        self._root: int | None = None
+        self._root: int | None = None  # the rank that broadcasts this step's update, if the ranks' updates differ
+
         fixed = learners.fixed_group
         self._is_elastic = fixed is not learners  # DDP's group is then the learner, and no rank calls `join()`
         device = parameters_of(optimizer)[0].device
-        if (key := (fixed.group, distributed.group.WORLD, self.size, device)) not in _gradients:
-            for_ddp = None if self._is_elastic else _process_group(learners, members)
-            ranks = fixed.among(range(self.size) if self._is_elastic else own)
-            on_host = SharedMemoryGroup(ranks) if self._is_elastic else ranks.group
-            _gradients[key] = LearnerGradients(ranks, on_host, device, for_ddp)
+        key = (fixed.group, distributed.group.WORLD, self.size, device)
+        if key not in _gradients:
+            if self._is_elastic:
+                ranks = fixed.among(range(self.size))
+                _gradients[key] = LearnerGradients(ranks, SharedMemoryGroup(ranks), device, process_group=None)
+            else:
+                process_group = _process_group(learners, members)
+                ranks = fixed.among(own_ranks)
+                _gradients[key] = LearnerGradients(ranks, ranks.group, device, process_group)
         self.gradients = _gradients[key]
         self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=fixed.stall_timeout)
         self.gradients.add(optimizer, model)
@@ -66,30 +80,31 @@ class Replicated(Replica):
     def own_part(self, parameters: FlatParameters) -> tuple[FlatParameters, list[Tensor]]:
         """Cut the weights into an equal row for each rank. The part consists of views of this rank's row."""
         self._parameters = parameters
-        line = ALIGNMENT // parameters.dtype.itemsize
-        length = -(-parameters.numel // (self.size * line)) * line
-        # By rank: the index of a parameter, and its elements in the order of memory
-        self._cuts: list[list[tuple[int, slice]]] = [[] for _ in range(self.size)]
-        for index, (p, offset) in enumerate(zip(parameters.parameters, parameters.offsets, strict=True)):
-            for rank in range(offset // length, -(-(offset + p.numel()) // length)):
-                self._cuts[rank].append((index, slice(max(0, rank * length - offset), (rank + 1) * length - offset)))
+        alignment = ALIGNMENT // parameters.dtype.itemsize  # in elements
+        row_length = math.ceil(parameters.numel / (self.size * alignment)) * alignment
+        self._cuts = _cut_into_rows(parameters, self.size, row_length)
         self._find_memory()
-        # A tiny model may leave nothing for this rank
-        self._pieces = self._rows[self.rank] or [torch.zeros(length, dtype=parameters.dtype, device=parameters.device)]
-        origins = [parameters.parameters[index] for index, _ in self._cuts[self.rank]] or parameters.parameters[:1]
+
+        self._pieces: list[Tensor] = self._rows[self.rank]
+        origins = [parameters.parameters[index] for index, _ in self._cuts[self.rank]]
+        if not self._pieces:  # a tiny model may leave nothing for this rank
+            self._pieces = [torch.zeros(row_length, dtype=parameters.dtype, device=parameters.device)]
+            origins = parameters.parameters[:1]
         return FlatParameters(nn.Module(), self._pieces), origins
 
     def _find_memory(self) -> None:
-        """A parameter that has gaps, or whose memory format the script has changed, is copied."""
-        pairs = zip(self._parameters.parameters, self._parameters.strides, strict=True)
-        self._dense = [
-            p.detach() if has_strides(p, strides) else p.new_empty_strided(p.shape, strides).copy_(p.detach())
-            for p, strides in pairs
-        ]
+        """Make each rank's row from views of the parameters' current memory."""
+        self._dense = []
+        for p, strides in zip(self._parameters.parameters, self._parameters.strides, strict=True):
+            if has_strides(p, strides):
+                self._dense.append(p.detach())
+            else:  # it has gaps, or the script has changed its memory format
+                self._dense.append(p.new_empty_strided(p.shape, strides).copy_(p.detach()))
         flat = [dense.as_strided((dense.numel(),), (1,)) for dense in self._dense]
         self._rows = [[flat[index][part] for index, part in cuts] for cuts in self._cuts]
 
     def _moved(self) -> list[tuple[Tensor, Tensor]]:
+        """Return each parameter whose memory the rows do not view, with the tensor that they view instead."""
         pairs = zip(self._parameters.parameters, self._dense, strict=True)
         return [(p, dense) for p, dense in pairs if p.data_ptr() != dense.data_ptr()]
 
@@ -110,15 +125,17 @@ class Replicated(Replica):
         """Overwrite each part of the weights with that of the rank under which it is listed."""
         whole = self._parameters
         group = self.gradients.group
+        limit = scratch_elements(whole.nbytes, whole.dtype)
         with group.in_sequence(self.gradients.wait) as finish:
             for root, tensors in parts.items():
-                for flat in in_buckets(tensors, scratch_elements(whole.nbytes, whole.dtype), whole.dtype, group.device):
+                for flat in in_buckets(tensors, limit, whole.dtype, group.device):
                     finish(group.broadcast(flat, root))
 
     def bytes_sent(self, has_exchanged: bool, between_nodes: bool) -> int:
-        """A ring all-reduce of the gradients, and half that for the weights."""
-        ring = self.gradients.ranks.ring_all_reduce_bytes(self._parameters.nbytes, between_nodes)
-        return ring + has_exchanged * ring // 2
+        """Return the bytes of a ring all-reduce of the gradients, plus half as many to gather exchanged weights."""
+        all_reduce = self.gradients.ranks.ring_all_reduce_bytes(self._parameters.nbytes, between_nodes)
+        all_gather = all_reduce // 2 if has_exchanged else 0
+        return all_reduce + all_gather
 
     # The gradients and the update
 
@@ -136,7 +153,10 @@ class Replicated(Replica):
 
         def mean() -> Any:
             loss = closure()
-            if loss is None or (loss := torch.as_tensor(loss).detach()).numel() != 1:
+            if loss is None:
+                return None
+            loss = torch.as_tensor(loss).detach()
+            if loss.numel() != 1:
                 return loss
             return torch.full_like(loss, self.gradients.mean_loss(self.optimizer, float(loss)))
 
@@ -149,8 +169,9 @@ class Replicated(Replica):
     def agree_on_update(self, update: bool) -> bool:
         """A learner skips its update if one of its ranks does, unless that rank has no batches left."""
         status = self.gradients.synchronize(Phase.UPDATE, self.optimizer, update)
-        # Ranks that have had fewer batches may have stepped their schedulers less often
-        is_uneven = status.rank_with_batch >= 0 and (status.has_joined or status.lr != -status.minus_lr)
+        # Ranks that have had fewer batches may have stepped their schedulers less often.
+        lrs_differ = status.lr != -status.minus_lr
+        is_uneven = status.rank_with_batch >= 0 and (status.has_joined or lrs_differ)
         self._root = int(status.rank_with_batch) if is_uneven else None
         return update and not status.skips_update
 
@@ -164,17 +185,34 @@ class Replicated(Replica):
         self.gradients.remove(self.optimizer)
 
     def check_loaded_weights(self) -> None:
-        """Elastic jobs skip the check: stochastic rounding can leave the ranks' weights unequal at a handover."""
         if self._is_elastic:
-            return
-        checksums = set(self.learners.gather((self.counterparts.rank, checksum(self._parameters.parameters))))
-        if len(checksums) > self.counterparts.size:
+            return  # stochastic rounding can leave the ranks' weights unequal at a handover
+        own = (self.counterparts.rank, checksum(self._parameters.parameters))
+        distinct = set(self.learners.gather(own))  # one for each learner, if its ranks agree
+        if len(distinct) > self.counterparts.size:
             raise ModelError("the ranks of a learner have loaded different weights: place ranks on hosts as before")
+
+
+def _cut_into_rows(parameters: FlatParameters, rows: int, row_length: int) -> list[list[tuple[int, slice]]]:
+    """Return the pieces of each row: the index of a parameter, and a slice of its elements in memory order."""
+    cuts: list[list[tuple[int, slice]]] = [[] for _ in range(rows)]
+    for index, (p, offset) in enumerate(zip(parameters.parameters, parameters.offsets, strict=True)):
+        first_row = offset // row_length
+        end_row = math.ceil((offset + p.numel()) / row_length)
+        for row in range(first_row, end_row):
+            start = row * row_length - offset  # negative if the parameter begins inside this row
+            cuts[row].append((index, slice(max(0, start), start + row_length)))
+    return cuts
 
 
 def _process_group(learners: Learners, members: list[list[int]]) -> Any:
     """Return this learner's subgroup of PyTorch's default group; None unless that has the job's ranks. Collective."""
-    default = (distributed.get_rank(), distributed.get_world_size()) if distributed.is_initialized() else None
-    if not all(learners.gather(default == (learners.rank, learners.size))):
+    has_same_ranks = (
+        distributed.is_initialized()
+        and distributed.get_rank() == learners.rank
+        and distributed.get_world_size() == learners.size
+    )
+    if not all(learners.gather(has_same_ranks)):
         return None
-    return distributed.new_subgroups_by_enumeration(members, timeout=process_groups.default_timeout())[0]
+    own_group, _ = distributed.new_subgroups_by_enumeration(members, timeout=process_groups.default_timeout())
+    return own_group

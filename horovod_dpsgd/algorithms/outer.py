@@ -1,4 +1,4 @@
-"""An outer optimizer over local steps: SGD with Nesterov momentum on the change of each round (DiLoCo, NoLoCo).
+"""Run an outer optimizer over local steps: SGD with Nesterov momentum on the change of each round (DiLoCo, NoLoCo).
 
     d_j = x_j - sum_k T_s[j,k] w_k        x_j: weights at the start of the round; w_k: weights after H local steps
     v_j <- mu v_j + d_j                   x_j <- x_j - eta (d_j + mu v_j)        w_j <- x_j
@@ -21,7 +21,8 @@ from horovod_dpsgd.pytorch.state import own_names
 class OuterUpdate:
     """The outer optimizer of one learner. Its state is twice the size of the model.
 
-    loaded: weights that the script has replaced in this round. They start again from where they are.
+    Attributes:
+        loaded: The weights that the script has replaced in this round. They start again from where they are.
     """
 
     def __init__(self, outer: Outer, parameters: FlatParameters) -> None:
@@ -32,7 +33,8 @@ class OuterUpdate:
     @torch.no_grad()
     def restart(self, parameters: FlatParameters) -> None:
         """Begin the first round with the current weights, and without momentum."""
-        self._weights, self._names = parameters.parameters, parameters.names
+        self._weights = parameters.parameters
+        self._names = parameters.names
         self._starts = [p.detach().clone() for p in self._weights]  # x_j
         self._optimizer = torch.optim.SGD(
             self._starts, self.outer.lr, self.outer.momentum, nesterov=self.outer.momentum > 0

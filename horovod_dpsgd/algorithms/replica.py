@@ -1,4 +1,4 @@
-"""The ranks that hold one learner's model, as the algorithms see them.
+"""Hide from the algorithms how many ranks hold a learner's model, and how they divide it.
 
 Every rank runs the ordinary optimizer, and exchanges its own part of the weights with its *counterparts*: the ranks
 that have the same part in other learners. That is so in fixed groups and in elastic jobs alike.
@@ -7,7 +7,7 @@ that have the same part in other learners. That is so in fixed groups and in ela
 |---|---|---|
 | `Replica` | one | all weights |
 | `multi_rank.Replicated` | have equal weights, as under DDP | one of k rows, which it then gives to the others |
-| `script.sharded.Sharded` | have different shards, as under FSDP2 | its shards |
+| `script.state.sharded.Sharded` | have different shards, as under FSDP2 | its shards |
 """
 
 from collections.abc import Callable, Sequence
@@ -28,10 +28,16 @@ State = dict[str, Any]
 class Replica:
     """A learner of one rank, and the base class of the others. Their methods are collective among a learner's ranks.
 
-    optimizer, model, learners: the arguments for the algorithm. script_optimizer: the one that the script has wrapped.
-    counterparts: the ranks with which this one exchanges its part. rank, size: among those that exchange together.
-    state_key: the entry of a state dict for the state of this rank's exchange, if that fits no other rank.
-    topology_suffix: what results and saved states add to the name of the topology.
+    Attributes:
+        optimizer: The optimizer to give to the algorithm.
+        model: The model to give to the algorithm.
+        learners: The learners to give to the algorithm.
+        script_optimizer: The optimizer that the script has wrapped.
+        counterparts: The ranks with which this one exchanges its part.
+        rank: This rank's index among the learner's ranks that exchange together.
+        size: The number of those ranks.
+        state_key: The entry of a state dict for the state of this rank's exchange, if that fits no other rank.
+        topology_suffix: What results and saved states add to the name of the topology.
     """
 
     rank = 0
@@ -41,7 +47,8 @@ class Replica:
     topology_suffix = ""
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners) -> None:
-        self.optimizer = self.script_optimizer = optimizer
+        self.optimizer = optimizer
+        self.script_optimizer = optimizer
         self.model = model
         self.learners = learners
         self.counterparts = learners
@@ -83,7 +90,11 @@ class Replica:
         """Called first in the script's `step()`."""
 
     def agree_on_update(self, update: bool) -> bool:
-        """Return whether the learner applies this step's update. update: whether this rank could."""
+        """Return whether the learner applies this step's update.
+
+        Args:
+            update: Whether this rank could apply it.
+        """
         return update
 
     def after_update(self, rescaler: Any) -> None:

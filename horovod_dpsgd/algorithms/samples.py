@@ -1,4 +1,4 @@
-"""Small samples of tensors: enough to see what happens to weights, at almost no cost."""
+"""Read small samples of tensors: enough to see what happens to weights, at almost no cost."""
 
 from collections.abc import Sequence
 
@@ -14,7 +14,9 @@ def view(t: Tensor) -> Tensor:
     is_plain = type(t) is Tensor and t.layout == torch.strided and t.is_floating_point() and t.itemsize > 1
     if not (is_plain and t.numel() and span(t) == t.numel()):
         return torch.empty(0, device=t.device)
-    stride = 1 if t.numel() <= SIZE else (t.numel() // SIZE - 1) | 1  # odd: an even one may stay in one column
+    stride = 1
+    if t.numel() > SIZE:
+        stride = (t.numel() // SIZE - 1) | 1  # odd: an even one may stay in one column
     return t.as_strided((min(SIZE, t.numel()),), (stride,))
 
 
@@ -24,7 +26,11 @@ def span(t: Tensor) -> int:
 
 
 class Sample:
-    """A fixed sample of the elements of some tensors. sizes: the number of sampled elements of each tensor."""
+    """A fixed sample of the elements of some tensors.
+
+    Attributes:
+        sizes: The number of sampled elements of each tensor. It is set by the first `read`.
+    """
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self.tensors = tensors
@@ -34,7 +40,8 @@ class Sample:
         """Return a copy of the numbers, on the tensors' device, with 0 for those that are infinite."""
         memory = [t.data_ptr() for t in self.tensors]
         if memory != self._memory:
-            self._memory, self._views = memory, [view(t) for t in self.tensors]
+            self._views = [view(t) for t in self.tensors]
+            self._memory = memory
             self.sizes = [len(part) for part in self._views]
         return torch.cat(self._views).nan_to_num_(torch.nan, 0.0, 0.0)
 

@@ -1,4 +1,4 @@
-"""SSGD, synchronous SGD (eq. 1 of the paper).
+"""Train by SSGD, synchronous SGD, in which all learners apply the mean of their gradients (eq. 1 of the paper).
 
     w(t+1) = w(t) - alpha mean_j grad L_j(w(t))
 
@@ -31,7 +31,12 @@ log = logging.getLogger(__name__)
 
 
 class SSGD(Adaptable):
-    """Synchronous SGD around any PyTorch optimizer. way: averages the gradients; by default Horovod or DDP."""
+    """Synchronous SGD around any PyTorch optimizer. Its first four arguments are those of `Algorithm`.
+
+    Args:
+        way: The class that averages the gradients. By default Horovod does, or DDP if Horovod cannot.
+        replica: The ranks of this learner. By default it has one.
+    """
 
     name = "ssgd"
 
@@ -49,7 +54,7 @@ class SSGD(Adaptable):
         super().__init__(optimizer, model, learners, settings)
         self.gradients = way(self)
         self.gradient_backend = self.gradients.backend
-        self._is_updated = False
+        self._is_updated = False  # whether the optimizer has taken this step already, with a closure
 
     def network(self, module: nn.Module) -> nn.Module:
         return self.gradients.network(module)
@@ -61,9 +66,11 @@ class SSGD(Adaptable):
         return self.gradients.micro_batch(is_last)
 
     def end_step(self, update: bool = True) -> None:
-        if not self._is_updated and self.gradients.average(update):  # g_a = mean_j grad L_j(w(t))
-            self.clip_gradients()
-            self.update()  # w(t+1) = w(t) - alpha g_a
+        if not self._is_updated:
+            is_usable = self.gradients.average(has_own=update)  # g_a = mean_j grad L_j(w(t))
+            if is_usable:
+                self.clip_gradients()
+                self.update()  # w(t+1) = w(t) - alpha g_a
         self.exposed_seconds = self.gradients.exposed_seconds
         self._is_updated = False
         self.step += 1
@@ -74,8 +81,10 @@ class SSGD(Adaptable):
         def mean() -> Any:
             with torch.enable_grad():
                 loss = closure()
-            self.gradients.average(True)
-            return None if loss is None else self.learners.mean(torch.as_tensor(loss).detach())
+            self.gradients.average(has_own=True)
+            if loss is None:
+                return None
+            return self.learners.mean(torch.as_tensor(loss).detach())
 
         self._is_updated = True
         return mean
@@ -103,22 +112,29 @@ class SSGD(Adaptable):
 def _prepare_default(model: nn.Module, learners: Learners) -> type[Gradients]:
     """Return Horovod's way if all learners can use it, or else DDP's, with the model ready for it. Collective."""
     if learners.group.uses_mpi:
-        # Horovod refuses other layouts, such as channels-last. DDP gets the same, so that either can resume a run
+        # Horovod refuses other layouts, such as channels-last. DDP gets the same, so that either can resume a run.
         for p in model.parameters():
             p.data = p.data.contiguous()
-        weight = next(model.parameters())
-        has_own_gpus = can_use_nccl(learners.group, weight.device if weight.is_cuda else None)
-        problems = learners.gather(_why_not_horovod(weight.is_cuda, has_own_gpus))
-        if not (problem := next(filter(None, problems), None)):
+        if _can_all_use_horovod(next(model.parameters()), learners):
             from horovod_dpsgd.algorithms.gradients_horovod import ByHorovod
 
             return ByHorovod
-        if learners.rank == 0:
-            where = "" if all(problems) else f" on rank {problems.index(problem)}"
-            log.warning("SSGD uses PyTorch's DDP, because Horovod%s %s", where, problem)
     from horovod_dpsgd.algorithms.gradients_ddp import ByDDP
 
     return ByDDP
+
+
+def _can_all_use_horovod(weight: torch.Tensor, learners: Learners) -> bool:
+    """Return whether Horovod works on every rank, on the device of this weight. If not, log why. Collective."""
+    has_own_gpus = can_use_nccl(learners.group, weight.device if weight.is_cuda else None)
+    problems = learners.gather(_why_not_horovod(weight.is_cuda, has_own_gpus))
+    for rank, problem in enumerate(problems):
+        if problem:
+            if learners.rank == 0:
+                where = "" if all(problems) else f" on rank {rank}"
+                log.warning("SSGD uses PyTorch's DDP, because Horovod%s %s", where, problem)
+            return False
+    return True
 
 
 def _why_not_horovod(is_on_gpu: bool, has_own_gpus: bool) -> str | None:
@@ -133,4 +149,6 @@ def _why_not_horovod(is_on_gpu: bool, has_own_gpus: bool) -> str | None:
         return "was built without MPI"
     if is_on_gpu and not (cuda_built() or rocm_built()):
         return "was built for CPUs (`make env HOROVOD=nccl` builds it for GPUs)"
-    return "needs a GPU for each rank" if is_on_gpu and nccl_built() and not has_own_gpus else None
+    if is_on_gpu and nccl_built() and not has_own_gpus:
+        return "needs a GPU for each rank"
+    return None

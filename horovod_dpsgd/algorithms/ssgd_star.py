@@ -1,4 +1,4 @@
-"""SSGD*, synchronous SGD with Gaussian weight noise (the paper, Sections 2.2 and 4.3).
+"""Train by SSGD*, synchronous SGD with Gaussian weight noise (the paper, Sections 2.2 and 4.3).
 
 w_a(t+1) = w_a(t) - alpha mean_j grad L_j(w_a(t) + d_j),    d_j ~ N(0, sigma_0^2 I), drawn anew by each learner and step
 """
@@ -34,13 +34,13 @@ class SSGDStar(SSGD):
 
     def begin_step(self) -> None:
         weights = self.weights
-        numbers = generator("noise", self.settings.seed, self.learners.rank, self.step, device=weights.device)
-        delta = torch.randn(weights.shape, dtype=weights.dtype, device=weights.device, generator=numbers)
-        noisy = delta.mul_(self.settings.noise_std).add_(weights)
-        self.parameters.point_to(self.parameters.views(noisy))
+        rng = generator("noise", self.settings.seed, self.learners.rank, self.step, device=weights.device)
+        noise = torch.randn(weights.shape, dtype=weights.dtype, device=weights.device, generator=rng)
+        noisy_weights = noise.mul_(self.settings.noise_std).add_(weights)  # w_a + d_j
+        self.parameters.point_to(self.parameters.views(noisy_weights))
 
     def end_step(self, update: bool = True) -> None:
-        self.parameters.point_to(self._views)
+        self.parameters.point_to(self._views)  # back to w_a, to which the update applies
         super().end_step(update)
 
     @contextmanager

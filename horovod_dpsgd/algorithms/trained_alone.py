@@ -21,7 +21,8 @@ KEY = "steps_alone"
 class TrainedAlone:
     """Counts the steps of a run that had a single learner, also across resumes and handovers.
 
-    can_reorder: whether an average after the update helps. It does not if the average arrives a step or more later.
+    Args:
+        can_reorder: Whether an average after the update helps. It does not if the average arrives a step or more later.
     """
 
     def __init__(self, can_reorder: bool) -> None:
@@ -34,9 +35,16 @@ class TrainedAlone:
         return self._can_reorder and self.steps >= MIN_STEPS
 
     def note_step(self, learners: int, may_warn: bool) -> None:
-        """Call it between two steps. learners: how many are training."""
-        self.steps += learners == 1
-        if learners == 1 or self.steps < MIN_STEPS or self._has_warned or not may_warn:
+        """Count a step, and warn once when a learner that has trained alone gets partners. Call it between steps.
+
+        Args:
+            learners: How many learners are training.
+            may_warn: Whether this rank logs the warning.
+        """
+        if learners == 1:
+            self.steps += 1
+            return
+        if self.steps < MIN_STEPS or self._has_warned or not may_warn:
             return
         self._has_warned = True
         if self._can_reorder:
@@ -46,12 +54,13 @@ class TrainedAlone:
         log.warning(
             "one learner has trained alone for %d steps, and may have reached weights at which several learners that "
             "average before their update drift apart. %s",
-            self.steps, remedy,
-        )  # fmt: skip
+            self.steps,
+            remedy,
+        )
 
     def state_dict(self) -> dict[str, int]:
         return {KEY: self.steps} if self.steps else {}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """The count never falls: after a network partition, either side may have been alone."""
+        """Load the count, unless it is lower: after a network partition, either side may have been alone."""
         self.steps = max(self.steps, state.get(KEY, 0))

@@ -1,4 +1,4 @@
-"""`rescale_updates`: give a learner's Adam the step size that it would have under DistributedDataParallel.
+"""Give a learner's Adam the step size that it would have under DistributedDataParallel (`rescale_updates`).
 
 Adam divides by the root mean square of the gradient. A learner's own gradient has n times the variance of the mean
 gradient of n learners. If the fraction r of its squared norm is signal and the rest is noise, its step is therefore

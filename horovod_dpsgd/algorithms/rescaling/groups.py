@@ -1,7 +1,7 @@
 """Give each tensor its own learning rate and beta_2 for one update, by splitting the optimizer's parameter groups."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -19,11 +19,16 @@ _self_scheduling: set[type] = set()  # optimizer classes whose step has changed 
 class LongerHorizon(NamedTuple):
     """The beta_2 to use instead of the script's.
 
-    correction: multiplies the learning rate and eps, so that Adam's bias correction stays that of the script's beta_2.
+    Attributes:
+        beta: That beta_2.
+        correction: Multiplies the learning rate and eps, so that Adam's bias correction stays that of the script's.
     """
 
     beta: float
     correction: float
+
+
+Adjustment = tuple[float, float, LongerHorizon | None]  # a parameter's factor, divisor and horizon
 
 
 class SplitGroups:
@@ -36,9 +41,11 @@ class SplitGroups:
     Optimizers get no empty part, since many read `group["params"][0]`. The exception is one that schedules its own
     learning rate: it needs the part with the factor 1, to change the script's value there.
 
-    factors: one for each parameter, in the order of the groups.
-    divisors: of each parameter's weight decay, for optimizers that multiply it by the learning rate.
-    horizons: one for each parameter, or None where the script's beta_2 stays. Only for PyTorch's own optimizers.
+    Args:
+        optimizer: The optimizer whose `param_groups` are split.
+        factors: Multiply the learning rates. There is one for each parameter, in the order of the groups.
+        divisors: Divide each parameter's weight decay, for optimizers that multiply it by the learning rate.
+        horizons: One for each parameter, or None where the script's beta_2 stays. Only for PyTorch's own optimizers.
     """
 
     def __init__(
@@ -51,26 +58,23 @@ class SplitGroups:
         self._optimizer = optimizer
         self._list = optimizer.param_groups  # changed in place, because wrappers share it with the optimizer inside
         self._groups = list(self._list)
-        self._parts: list[list[Group]] = []
-        remaining = zip(factors, divisors, horizons or [None] * len(factors), strict=True)
         self._has_horizons = any(horizons)
-        for group in self._groups:
-            positions: dict[tuple[float, float, LongerHorizon | None], list[int]] = defaultdict(list)
-            positions[1.0, 1.0, None] = []
-            for position in range(len(group["params"])):
-                positions[next(remaining)].append(position)
-            parts = [_part(group, *key, at) for key, at in positions.items()] if len(positions) > 1 else [group]
-            # One part has the script's own tensors. A step count in one would otherwise be incremented for each part
-            for part in (part for part in parts if part is not _main(parts)):
-                part |= {key: value.clone() for key, value in _shared(part).items() if isinstance(value, Tensor)}
-            self._parts.append(parts)
+        adjustments = zip(factors, divisors, horizons or [None] * len(factors), strict=True)
+        self._parts = [_split(group, adjustments) for group in self._groups]
+
         self._has_patched = "state_dict" not in vars(optimizer)
         if self._has_patched:
             vars(optimizer)["state_dict"] = lambda *args, **kwargs: self._unsplit(optimizer).state_dict(*args, **kwargs)
+
         keeps_empty = type(optimizer) in _self_scheduling
-        self._given = [[part for part in parts if part["params"] or keeps_empty] or parts for parts in self._parts]
-        self._rates = [{key: _with_version(given[0].get(key)) for key in RATE_KEYS} for given in self._given]
-        self._list[:] = [given[0] for given in self._given] + [part for given in self._given for part in given[1:]]
+        self._given = []  # for each group, the parts that the optimizer sees
+        for parts in self._parts:
+            given = [part for part in parts if part["params"] or keeps_empty]
+            self._given.append(given or parts)
+        first_parts = [given[0] for given in self._given]
+        other_parts = [part for given in self._given for part in given[1:]]
+        self._rates = [{key: _with_version(first.get(key)) for key in RATE_KEYS} for first in first_parts]
+        self._list[:] = first_parts + other_parts
 
     def restore(self) -> None:
         """Put the original groups back, with what the optimizer has stored in their parts, such as a step count."""
@@ -84,8 +88,9 @@ class SplitGroups:
                     if first is not parts[0] and first[key] is not rate and rate:  # later than its trial has shown
                         parts[0][key] = group[key] * (first[key] / rate)
             stored = _shared(_main(parts))
-            for key in stored.keys() & {"betas", "eps"} if self._has_horizons else ():
-                del stored[key]  # they may be those of a `LongerHorizon`, which must not replace the script's
+            if self._has_horizons:  # the values of a `LongerHorizon` must not replace the script's
+                stored.pop("betas", None)
+                stored.pop("eps", None)
             for key, value in stored.items():
                 if isinstance(value, Tensor) or key not in group or value is not group[key]:
                     parts[0][key] = value
@@ -106,6 +111,27 @@ class SplitGroups:
         return view
 
 
+def _split(group: Group, adjustments: Iterator[Adjustment]) -> list[Group]:
+    """Take an adjustment for each of the group's parameters, and return a part for each distinct one.
+
+    The first part is that of the parameters that need none. It may be empty.
+    """
+    positions: dict[Adjustment, list[int]] = defaultdict(list)
+    positions[1.0, 1.0, None] = []
+    for position in range(len(group["params"])):
+        positions[next(adjustments)].append(position)
+    if len(positions) == 1:
+        return [group]
+
+    parts = [_part(group, *adjustment, members) for adjustment, members in positions.items()]
+    # Only one part has the script's own tensors. A step count in one would otherwise be incremented for each part.
+    main = _main(parts)
+    for part in parts:
+        if part is not main:
+            part |= {key: value.clone() for key, value in _shared(part).items() if isinstance(value, Tensor)}
+    return parts
+
+
 def _main(parts: list[Group]) -> Group:
     """Return the first part that has parameters. A step may skip an empty one."""
     return next((part for part in parts if part["params"]), parts[0])
@@ -116,6 +142,7 @@ def _with_version(value: Any) -> tuple[Any, int]:
 
 
 def _shared(part: Group) -> Group:
+    """Return the entries that all parts of a group have in common."""
     return {key: value for key, value in part.items() if key not in (*PER_TENSOR_KEYS, *RATE_KEYS)}
 
 

@@ -58,8 +58,13 @@ class Moment(NamedTuple):
 class Window:
     """One tensor's updates since its level was last corrected.
 
-    step: Adam's step count at the start. excess: the level over its long-term average then, 1 or more.
-    decay, script_decay: the products of the beta_2 that Adam has used in these updates, and of the script's.
+    Attributes:
+        step: Adam's step count at the start.
+        excess: The level over its long-term average at the start, 1 or more.
+        horizon: m in these updates.
+        updates: Their number.
+        decay: The product of the beta_2 that Adam has used in them.
+        script_decay: The product of the script's beta_2 in them.
     """
 
     step: float
@@ -107,17 +112,20 @@ class MomentHorizons:
     def has_surged(self, squares: Tensor) -> bool:
         """Return whether the gradients of the previous update were far larger than usual.
 
-        squares: each tensor's sampled squared norm in this update, in parts: [parts, tensors]. It is read at the next
-            call, when a GPU has long computed it.
+        Args:
+            squares: Each tensor's sampled squared norm in this update, in parts: [parts, tensors]. It is read at the
+                next call, when a GPU has long computed it.
         """
         last = self._last_squares
         self._last_squares = Readback(squares)
-        if last is None or len(previous := last.result().sum(0).nan_to_num(0, 0)) != squares.shape[1]:
+        previous = None if last is None else last.result().sum(0).nan_to_num(0, 0)
+        if previous is None or len(previous) != squares.shape[1]:
             self._usual_squares = None
             return False
         usual = previous if self._usual_squares is None else self._usual_squares
         self._usual_squares = previous.lerp(usual, SURGE_DECAY)
-        return bool((previous > SURGE_GROWTH * usual).sum() > SURGE_FRACTION * previous.count_nonzero())
+        grown = (previous > SURGE_GROWTH * usual).sum()
+        return bool(grown > SURGE_FRACTION * previous.count_nonzero())
 
     def begin_update(self, moments: dict[int, Moment]) -> dict[int, LongerHorizon]:
         """Return the settings of the tensors that have a gradient and a horizon above 1."""
@@ -155,9 +163,14 @@ class MomentHorizons:
         sums = measurement.totals.result().tolist()
         steps = measurement.steps.result().tolist()
         for i, total, step in zip(measurement.moments, sums, steps, strict=True):
-            scales[i], excess = _level(windows[i], starts[i], total, longest) if i in windows else (1.0, longest)
+            if i in windows:
+                scales[i], excess = _level(windows[i], starts[i], total, longest)
+            else:
+                scales[i] = 1.0
+                excess = longest
             self._windows[i] = Window(step, excess, _rounded_horizon(longest / excess, longest))
-        if scaled := {i: scale for i, scale in scales.items() if scale != 1}:
+        scaled = {i: scale for i, scale in scales.items() if scale != 1}
+        if scaled:
             torch._foreach_mul_([local(measurement.moments[i].values) for i in scaled], list(scaled.values()))
         levels = [total * scale for total, scale in zip(sums, scales.values(), strict=True)]
         self._starts = StartingSums(list(scales), Readback(torch.tensor(levels, dtype=torch.float64, device="cpu")))
@@ -178,11 +191,11 @@ class MomentHorizons:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict` into a new object."""
         self._windows = {i: Window(*values) for i, *values in state["windows"]}
-        if starts := state["starts"]:
-            positions, totals = starts
+        if state["starts"]:
+            positions, totals = state["starts"]
             self._starts = StartingSums(positions, Readback(totals))
-        if (squares := state["last_squares"]) is not None:
-            self._last_squares = Readback(squares)
+        if state["last_squares"] is not None:
+            self._last_squares = Readback(state["last_squares"])
             self._usual_squares = state["usual_squares"]
 
 
@@ -197,7 +210,9 @@ def _level(window: Window, start: float, total: float, longest: float) -> tuple[
     long_decay = window.script_decay ** (1 / longest)
     long_term = long_decay * start / window.excess + (1 - long_decay) * squares
     scale = 1.0 if window.decay == window.script_decay else level / total
-    return scale, min(longest, max(1.0, level / long_term)) if long_term else longest
+    if not long_term:
+        return scale, longest
+    return scale, min(longest, max(1.0, level / long_term))
 
 
 def _rounded_horizon(horizon: float, longest: float) -> float:

@@ -6,7 +6,7 @@ PyTorch's optimizers are looked up by name. A small copy of any other takes tria
 import logging
 from enum import Enum, auto
 from functools import partial
-from itertools import accumulate, compress, pairwise, starmap
+from itertools import accumulate, pairwise
 from typing import NamedTuple, NoReturn
 
 import torch
@@ -88,13 +88,21 @@ class ParameterTraits(NamedTuple):
 
 
 class OptimizerTraits:
-    """How an optimizer updates its current `parameters`, which are in the order of the groups.
+    """Describes how an optimizer updates its current parameters.
 
-    is_rescaled: whether to find their rules and forms. Raises ValueError if the optimizer's step cannot be rescaled.
-    may_warn: whether to log, once, what trial steps could not find out.
-    is_like_adam: whether each group has Adam's `betas`, and so a momentum and updates of bounded size.
-    unsplittable: the positions of each group that shares a state, and so must keep one learning rate.
-    has_profiles: whether there is a second moment whose `profiles` partners can average.
+    Args:
+        optimizer: The optimizer to describe.
+        is_rescaled: Whether to find the rule and the form of each parameter.
+        may_warn: Whether to log, once, what trial steps could not find out.
+
+    Attributes:
+        parameters: The traits of each parameter, in the order of the groups.
+        is_like_adam: Whether each group has Adam's `betas`, and so a momentum and updates of bounded size.
+        unsplittable: The positions of each group that shares a state, and so must keep one learning rate.
+        has_profiles: Whether there is a second moment whose `profiles` partners can average.
+
+    Raises:
+        ValueError: If `is_rescaled` is set, but the optimizer's step cannot be rescaled.
     """
 
     def __init__(self, optimizer: Optimizer, is_rescaled: bool = True, may_warn: bool = True) -> None:
@@ -115,7 +123,9 @@ class OptimizerTraits:
         return None if None in erases else erases
 
     def _add(self, optimizer: Optimizer, is_rescaled: bool) -> None:
-        self._optimizer, kind = optimizer, class_of_step(optimizer)
+        """Append the traits of one member of the script's optimizer."""
+        self._optimizer = optimizer
+        kind = class_of_step(optimizer)
         name = kind.__name__ if kind.__module__.startswith(("torch.optim.", "horovod_dpsgd.")) else None
         groups = [group for group in optimizer.param_groups for _ in group["params"]]
         self.is_like_adam &= all("betas" in group for group in groups)
@@ -133,10 +143,14 @@ class OptimizerTraits:
         if name not in KNOWN:
             _refuse(self._optimizer, "it chooses its own step size")
         rule, form = KNOWN[name]
-        rule = Rule.DECOUPLED if group.get("decoupled_weight_decay") else rule
-        return rule, Form.NESTEROV if form is Form.AVERAGE and group.get("nesterov") else form
+        if group.get("decoupled_weight_decay"):
+            rule = Rule.DECOUPLED
+        if form is Form.AVERAGE and group.get("nesterov"):
+            form = Form.NESTEROV
+        return rule, form
 
     def _measure(self, groups: list[Group]) -> list[tuple[Rule, Form | None]]:
+        """Find the rule and the form of each parameter of an unknown optimizer, by trial steps."""
         reason = "in trial steps no factor gave DDP's progress"
         try:
             rules = _probe(self._optimizer, TINY_DECAY)
@@ -151,26 +165,34 @@ class OptimizerTraits:
             shares_state = []
         sizes = [len(group["params"]) for group in self._optimizer.param_groups]
         bounds = accumulate(sizes, initial=len(self.parameters))
-        self.unsplittable += starmap(slice, compress(pairwise(bounds), shares_state))
-        if alone := forms.count(None) - rules.count(Rule.LINEAR):
+        for (start, stop), is_shared in zip(pairwise(bounds), shares_state, strict=False):
+            if is_shared:
+                self.unsplittable.append(slice(start, stop))
+        left_alone = forms.count(None) - rules.count(Rule.LINEAR)
+        if left_alone:
             self._warn(
                 "rescale_updates leaves the step of %s alone for %d of %d tensors: %s. Their steps may be shorter than "
                 "under DDP, so tune the learning rate",
-                alone, len(groups), reason,
-            )  # fmt: skip
+                left_alone,
+                len(groups),
+                reason,
+            )
         return list(zip(rules, forms, strict=True))
 
     def _erases(self) -> list[bool] | None:
+        """Return for each parameter whether trial steps undo a change to its weights. None if no trial works."""
         pull = MAX_FADING_PULL if hasattr(self._optimizer, "train") else MAX_PULL
         run = partial(trial, self._optimizer, 2 * PROBE_STEPS)
         for keeps_state in (False, True):  # some optimizers make their state in the constructor
             try:
-                changed, plain = (run(change=change, keeps_state=keeps_state).moves for change in (0.01, 0))
+                changed = run(change=0.01, keeps_state=keeps_state).moves
+                plain = run(change=0, keeps_state=keeps_state).moves
             except Exception as error:  # third-party code may raise anything
                 reason = f"{type(error).__name__}: {error}"
             else:
                 distances = (changed - plain)[PROBE_STEPS:].norm(dim=2)
-                return ((distances[1:] / distances[:-1].clamp(min=1e-6)).median(0).values < 1 - pull).tolist()
+                kept_by_step = distances[1:] / distances[:-1].clamp(min=1e-6)
+                return (kept_by_step.median(0).values < 1 - pull).tolist()
         self._warn(
             "%s cannot be copied for trial steps (%s), so it is not checked. It must add its update to the current "
             "weights: one that computes them from its own state erases the averages",
@@ -256,7 +278,7 @@ def _fitted(optimizer: Optimizer, groups: list[Group], rules: list[Rule]) -> lis
 
 def _factors(momentum: Momentum) -> Tensor:
     """Return the factors that a trial's steps would get, [len(NOISE_LEVELS), PROGRESS_STEPS]."""
-    (update_beta, stored_beta) = momentum
+    update_beta, stored_beta = momentum
     mean = 0.0
     variance = 0.0
     ratios = []

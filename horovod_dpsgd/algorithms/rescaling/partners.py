@@ -27,7 +27,13 @@ MAX_WAITING_SKETCHES = 16  # they wait for the other learner's sketch of the sam
 
 
 class Message(NamedTuple):
-    """number: the step that uses it. An asynchronous learner gives its own number of updates. sketch: may be empty."""
+    """What a learner sends to a partner at once.
+
+    Attributes:
+        number: The step that uses it. An asynchronous learner gives its own number of updates.
+        sketch: The `rounded` sketch. It is empty if none is due.
+        profiles: The profiles of some second moments.
+    """
 
     number: int
     sketch: bytes
@@ -57,7 +63,11 @@ def rounded(sketch: Tensor) -> Tensor:
 class Sketches:
     """The messages that a synchronous learner sends and receives. Creating and closing it is collective.
 
-    has_profiles: whether any learner's optimizer has profiles. Otherwise messages are sent only for sketches.
+    Args:
+        rescaler: Makes this learner's sketches and profiles, and gets those of its partners.
+        learners: The ranks that exchange them.
+        topology: Decides who is whose partner.
+        has_profiles: Whether any learner's optimizer has profiles. Otherwise messages are sent only for sketches.
     """
 
     def __init__(self, rescaler: Rescaler, learners: Learners, topology: Topology, has_profiles: bool) -> None:
@@ -85,8 +95,10 @@ class Sketches:
         """After the weights of `step` were mixed: give the rescaler the partner's message, if one is due."""
         self.begin(step)  # if the learners have jumped to this step
         if self._sent == step:
-            self._sent, rank = None, self._learners.rank
-            if (partner := self._topology.partner(step, rank)) is not None:
+            self._sent = None
+            rank = self._learners.rank
+            partner = self._topology.partner(step, rank)
+            if partner is not None:
                 line = f"learner {rank} waits for the gradient sketch of learner {partner}"
                 self._learners.wait_for(lambda: self._has_arrived(step) or not self._mailbox.is_reliable, lambda: line)
             self._use([message for message in self._arrived if message.number <= step])
@@ -96,9 +108,10 @@ class Sketches:
     def _send(self, number: int, has_sketch: bool, receivers: list[int]) -> None:
         self._sent = number
         sketch = b""
-        (subset, codes) = self._rescaler.profiles.outgoing
+        subset, codes = self._rescaler.profiles.outgoing
         if has_sketch:
-            self._own = dict([*self._own.items(), (number, self._rescaler.sketch)][-MAX_WAITING_SKETCHES:])
+            waiting = [*self._own.items(), (number, self._rescaler.sketch)]
+            self._own = dict(waiting[-MAX_WAITING_SKETCHES:])
             sketch = rounded(self._rescaler.sketch).numpy().tobytes()
         header = {"number": number, "sketch_bytes": len(sketch), "subset": subset}
         payload = sketch + codes
@@ -110,7 +123,8 @@ class Sketches:
 
     def _receive(self) -> bool:
         """Take one piece from the mailbox. Returns whether there was one."""
-        if not (received := self._mailbox.receive()):
+        received = self._mailbox.receive()
+        if not received:
             return False
         sender, fields = received
         number, sketch_bytes, subset, piece, is_last = map(fields.get, PIECE_FIELDS)
@@ -158,7 +172,11 @@ class AsynchronousSketches(Sketches):
         pass
 
     def end(self, step: int) -> None:
-        """step: the one by which this learner has chosen its last partner."""
+        """Send a message if one is due, and give the rescaler those that have arrived.
+
+        Args:
+            step: The step by which this learner has chosen its last partner.
+        """
         updates = self._rescaler.updates
         number = updates - (updates - REFRESH_OFFSET) % WINDOW  # when the rescaler made its last sketch and profiles
         if number < REFRESH_OFFSET or number == self._sent or self._topology.exchange(step) is None:
@@ -166,7 +184,8 @@ class AsynchronousSketches(Sketches):
         partner = self._topology.partner(step, self._learners.rank)
         has_sketch = _since_sketch(number) == 0
         has_news = has_sketch or bool(self._rescaler.profiles.outgoing.codes)
-        self._send(number, has_sketch, [partner] if has_news and partner is not None else [])
+        receivers = [partner] if has_news and partner is not None else []
+        self._send(number, has_sketch, receivers)
         self._mailbox.refresh()
         while self._receive():
             pass

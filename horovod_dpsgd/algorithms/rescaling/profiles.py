@@ -24,14 +24,19 @@ from horovod_dpsgd.pytorch.dtensor import count_ranks, is_sharded, local, part_o
 FIRST_STEP = 200
 MAX_BYTES = 2**19  # of a message, on average. Large models send the profiles of some of their tensors in turn
 MAX_GROWTH = 2  # a row is multiplied by at most this, and the rest is added: the row of an unseen token is zero
-# The code 0 stands for zero
+# A profile is sent on a logarithmic scale. The code 0 stands for zero.
 CODES_PER_OCTAVE = 5
 CODE_OF_MEAN = 150
 UNKNOWN_CODE = 255
 
 
 class Message(NamedTuple):
-    """subset: which of the tensors it describes. codes: their profiles, one after the other."""
+    """The profiles that a learner sends at once.
+
+    Attributes:
+        subset: Which of the tensors it describes.
+        codes: Their profiles, one after the other.
+    """
 
     subset: int = 0
     codes: bytes = b""
@@ -53,8 +58,11 @@ def have_begun(step: int) -> bool:
 class Profiles:
     """The profiles that a learner sends and has received.
 
-    bytes_per_weight: the most that a message may add to the traffic of all ranks of a learner, on average.
-    outgoing: the message for the next partner.
+    Args:
+        bytes_per_weight: The most that a message may add to the traffic of all ranks of a learner, on average.
+
+    Attributes:
+        outgoing: The message for the next partner.
     """
 
     def __init__(self, bytes_per_weight: float) -> None:
@@ -78,24 +86,30 @@ class Profiles:
         subset = int(number * GOLDEN_RATIO % 1 * self._subset_count)
         self.outgoing = Message()
         chosen = dict(list(moments.items())[subset :: self._subset_count])
-        if not (means := [_means(moment, axis) for _, moment, axis in _axes(chosen)]):
+        means = [_means(moment, axis) for _, moment, axis in _axes(chosen)]
+        if not means:
             return None
         owners = [moment.parameter for _, moment, _ in _axes(chosen)]
-        return Means(subset, chosen, Readback(sum_over_shards(torch.cat(means), owners, list(map(len, means)))))
+        totals = sum_over_shards(torch.cat(means), owners, [len(mean) for mean in means])
+        return Means(subset, chosen, Readback(totals))
 
     def average(self, measurement: Means, scales: dict[int, float]) -> bool:
         """Average with the profiles received, if any, and make the next message. Returns whether moments have changed.
 
-        scales: by which the moments have been multiplied since the measurement.
+        Args:
+            measurement: The result of `measure`.
+            scales: By which the moments have been multiplied since then.
         """
         positions, moments, axes = zip(*_axes(measurement.moments), strict=True)
         sizes = [moment.parameter.shape[axis] for moment, axis in zip(moments, axes, strict=True)]
         means = measurement.values.result()
         repeats = torch.tensor(sizes, device="cpu")
         levels = torch.stack([part.mean() for part in means.split(sizes)]).nan_to_num(math.nan, math.nan)
-        own = target = means / levels.repeat_interleave(repeats)  # NaN where a moment is missing, zero or infinite
+        own = means / levels.repeat_interleave(repeats)  # NaN where a moment is missing, zero or infinite
+        target = own
         codes = self._received.pop(measurement.subset, b"")
-        if has_partner := len(codes) == len(own):
+        has_partner = len(codes) == len(own)
+        if has_partner:
             other = _decoded(codes)
             target = torch.where(other.isnan(), own, (own + other) / 2)
             factors = (target / own).nan_to_num(1, MAX_GROWTH).clamp(max=MAX_GROWTH)
@@ -115,7 +129,8 @@ class Profiles:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         subset, codes = state["outgoing"]
-        self._subset_count, self.outgoing = state["shares"], Message(subset, codes.numpy().tobytes())
+        self._subset_count = state["shares"]
+        self.outgoing = Message(subset, codes.numpy().tobytes())
         self._received = {subset: codes.numpy().tobytes() for subset, codes in state["received"]}
 
 
@@ -152,7 +167,10 @@ def _apply(changes: list[tuple[Moment, int, Tensor]]) -> None:
     """Multiply each moment along an axis by the first row of its change, and add the second."""
     vectors = []  # biases and norms are most of a model's tensors, and a GPU can take them all in two kernels
     for moment, axis, change in changes:
-        if moment.state and (values := local(moment.values)).numel():
+        if not moment.state:
+            continue
+        values = local(moment.values)
+        if values.numel():
             factors, terms = (_along(row, moment.parameter, axis) for row in change)
             if values.dim() == 1:
                 vectors.append((values, factors, terms))

@@ -48,17 +48,25 @@ class MeanSquares(NamedTuple):
 
 
 class Rescaler:
-    """Rescales the updates of `optimizer`. Raises ValueError if that cannot be done for this optimizer.
+    """Rescales the updates of an optimizer.
 
-    learners: returns n, the number of learners whose noise averages out.
-    is_enabled: whether to rescale at all.
-    step: returns the job's step, from 0. None: this learner's number of `updates`.
-    may_warn: whether this learner warns about what it cannot correct.
-    is_asynchronous: whether the job's step may stand still or jump. The estimate then follows `updates`.
-    adjusts_moments: whether to give Adam's second moment more samples (see `second_moment`).
-    exchanged_bytes: what a rank sends for each weight in a step, which limits the size of `profiles`.
-    slow_momentum: whether to spread each update over many steps (see `slow_momentum`).
-    factors: each parameter's factor in the last update, in the order of the optimizer's groups.
+    Args:
+        optimizer: The optimizer whose steps to rescale.
+        model: The model that it trains.
+        learners: Returns n, the number of learners whose noise averages out.
+        is_enabled: Whether to rescale at all.
+        step: Returns the job's step, from 0. By default this learner's number of `updates` is used.
+        may_warn: Whether this learner warns about what it cannot correct.
+        is_asynchronous: Whether the job's step may stand still or jump. The estimate then follows `updates`.
+        adjusts_moments: Whether to give Adam's second moment more samples (see `second_moment`).
+        exchanged_bytes: What a rank sends for each weight in a step, which limits the size of `profiles`.
+        slow_momentum: Whether to spread each update over many steps (see `slow_momentum`).
+
+    Attributes:
+        factors: Each parameter's factor in the last update, in the order of the optimizer's groups.
+
+    Raises:
+        ValueError: If this optimizer's updates cannot be rescaled.
     """
 
     _has_suggested = False  # in this process
@@ -93,7 +101,7 @@ class Rescaler:
         self._rate_ratios: list[float] = []  # the part of each factor that makes up for steps without a gradient
         self._amsgrad_peaks = MeanSquares(*NO_PEAKS)
         self._adjusts_moments = adjusts_moments
-        self._horizons = dict[int, LongerHorizon]()
+        self._horizons: dict[int, LongerHorizon] = {}
         self._second_moment = SecondMoment(optimizer, model, PROFILE_OVERHEAD * WINDOW * exchanged_bytes)
         self.profiles = self._second_moment.profiles
         self._initial_state = self._copy_of_state()
@@ -142,7 +150,9 @@ class Rescaler:
             yield closure
             return
         splits: list[SplitGroups] = []
-        has_gradients, is_observed, job_step = closure is None, False, self._step()
+        has_gradients = closure is None
+        is_observed = False
+        job_step = self._step()
         gain = self._slow_momentum.gain(self._learners()) if self._slow_momentum else 1
 
         def begin() -> None:
@@ -152,13 +162,7 @@ class Rescaler:
                 self.observe()
                 self._note_rows()
             if has_gradients and not splits:
-                horizons = [self._horizons.get(i) for i in range(len(self.factors))]
-                factors = [factor / gain for factor in self.factors]
-                divisors = list(map(_decay_divisor, self._traits.parameters, factors, self._rate_ratios, horizons))
-                own = slice(0)
-                for member in members_of(self._optimizer):
-                    own = slice(own.stop, own.stop + len(parameters_of(member)))
-                    splits.append(SplitGroups(member, factors[own], divisors[own], horizons[own]))
+                self._split_groups(gain, splits)
 
         def end() -> None:
             if splits:
@@ -172,16 +176,27 @@ class Rescaler:
         def evaluate() -> Any:
             nonlocal has_gradients
             end()
-            loss = closure and closure()
+            loss = closure() if closure else None
             has_gradients = True
             begin()
             return loss
 
         try:
             with inside_step_hooks(self._optimizer, begin, end):
-                yield closure and evaluate
+                yield evaluate if closure else None
         finally:
             end()
+
+    def _split_groups(self, gain: float, splits: list[SplitGroups]) -> None:
+        """Give the parameters their rescaled learning rates, and append to `splits` what undoes that."""
+        horizons = [self._horizons.get(i) for i in range(len(self.factors))]
+        factors = [factor / gain for factor in self.factors]
+        divisors = list(map(_decay_divisor, self._traits.parameters, factors, self._rate_ratios, horizons))
+        start = 0
+        for member in members_of(self._optimizer):
+            own = slice(start, start + len(parameters_of(member)))
+            splits.append(SplitGroups(member, factors[own], divisors[own], horizons[own]))
+            start = own.stop
 
     @torch.no_grad()
     def observe(self) -> None:
@@ -194,8 +209,9 @@ class Rescaler:
         penalties = [_penalty(group, traits.rule) for _, group, traits in held]
         squares = self._signal.observe(parameters, penalties, momenta, step)
         self.updates += 1
-        ones = [1.0] * len(held)
-        self.factors, self._rate_ratios = (self.factors + ones)[: len(held)], (self._rate_ratios + ones)[: len(held)]
+        ones = [1.0] * len(held)  # for parameters that the script has added
+        self.factors = (self.factors + ones)[: len(held)]
+        self._rate_ratios = (self._rate_ratios + ones)[: len(held)]
         is_due = (step + 1) % WINDOW == REFRESH_OFFSET or self._signal.is_overdue
         if self.has_profiles:  # before `collect`, so that the host waits for a GPU only once
             self._second_moment.measure(self._traits.parameters, squares, job_step, is_due)
@@ -210,14 +226,19 @@ class Rescaler:
             self._check_adafactor()
 
     def _note_rows(self) -> None:
-        if not SPARSE_OPTIMIZERS.isdisjoint(self._traits.optimizer_names) and (n := self._learners()) > 1:
-            tables = {
-                i: (p, group, self.factors[i])
-                for i, (p, group, traits) in enumerate(self._held())
-                if p.grad is not None and p.grad.is_sparse and not group.get(ACCUMULATOR_KEY)
-                if traits.optimizer_name in SPARSE_OPTIMIZERS and id(p) not in ddp.ignored(self._model)
-            }
-            self._rows.before_update(tables, n)
+        """Pass the embedding tables whose sparse gradients update only some rows to `RareRows`."""
+        if SPARSE_OPTIMIZERS.isdisjoint(self._traits.optimizer_names):
+            return
+        n = self._learners()
+        if n <= 1:
+            return
+        tables = {}
+        for i, (p, group, traits) in enumerate(self._held()):
+            if p.grad is None or not p.grad.is_sparse or group.get(ACCUMULATOR_KEY):
+                continue
+            if traits.optimizer_name in SPARSE_OPTIMIZERS and id(p) not in ddp.ignored(self._model):
+                tables[i] = (p, group, self.factors[i])
+        self._rows.before_update(tables, n)
 
     @property
     def sketch(self) -> Tensor:
@@ -243,7 +264,9 @@ class Rescaler:
         exponents = rate_ratio.new_tensor([0.5 if ACCUMULATOR_KEY in group else 1 for _, group, _ in held])
         squares = MeanSquares(local=mean_square, ddp=mean_square * (signal + (1 - signal) / (n / rate_ratio)))
         square_floor, root_floor = mean_square.new_tensor([_floors(group, self.updates) for _, group, _ in held]).T
-        local_rms, ddp_rms = ((square + square_floor).sqrt() + root_floor for square in self._with_amsgrad(squares))
+        squares = self._with_amsgrad(squares)
+        local_rms = (squares.local + square_floor).sqrt() + root_floor
+        ddp_rms = (squares.ddp + square_floor).sqrt() + root_floor
         # Their ratio is 1 / sqrt(r + (1 - r) / n), unless the floors are so large that the optimizer acts like SGD
         factors = rate_ratio**exponents * (local_rms / ddp_rms).nan_to_num(1.0)
 
@@ -277,8 +300,9 @@ class Rescaler:
                     "From about step %d on, rescale_updates cannot give Adafactor the step size that it has under DDP, "
                     "because torch.optim.Adafactor limits its learning rate to 1 / sqrt(step). Training becomes up to "
                     "%.1f times slower. AdamW has no such limit",
-                    step, factor,
-                )  # fmt: skip
+                    step,
+                    factor,
+                )
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory, under one key; nothing before the first rescaled update."""
@@ -306,7 +330,8 @@ class Rescaler:
         self._are_factors_stale = own["has_news"]
         self.factors = own["factors"]
         self._rate_ratios = own["frequencies"]
-        self._signal, self._rows = SignalEstimator(), RareRows()
+        self._signal = SignalEstimator()
+        self._rows = RareRows()
         self._signal.load_state_dict(own["signal"])
         self._rows.load_state_dict(own["rows"])
         self._amsgrad_peaks = MeanSquares(*own["peaks"])
@@ -317,10 +342,14 @@ class Rescaler:
 
 def _decay_divisor(traits: ParameterTraits, factor: float, rate_ratio: float, horizon: LongerHorizon | None) -> float:
     """Return by what to divide the weight decay, so that only more frequent updates make it stronger."""
-    return factor / rate_ratio * (horizon.correction if horizon else 1) if traits.rule is Rule.DECOUPLED else 1.0
+    if traits.rule is not Rule.DECOUPLED:
+        return 1.0
+    correction = horizon.correction if horizon else 1
+    return factor / rate_ratio * correction
 
 
 def _rounded(factors: Tensor, n: float, unsplittable: list[slice]) -> list[float]:
+    """Round each factor to a power of sqrt(n)^(1 / FACTOR_LEVELS). Those of an unsplittable group get a common one."""
     if n <= 1:
         return [1.0] * len(factors)
     for positions in unsplittable:
@@ -331,7 +360,10 @@ def _rounded(factors: Tensor, n: float, unsplittable: list[slice]) -> list[float
 
 def _penalty(group: Group, rule: Rule) -> float:
     """Return the weight decay that the optimizer adds to the gradient. It has no noise, so it counts as signal."""
-    return group.get("weight_decay", 0.0) * (-1 if group.get("maximize") else 1) if rule is Rule.COUPLED else 0.0
+    if rule is not Rule.COUPLED:
+        return 0.0
+    sign = -1 if group.get("maximize") else 1
+    return sign * group.get("weight_decay", 0.0)
 
 
 def _beta(group: Group, momentum: Momentum) -> float:
@@ -340,7 +372,9 @@ def _beta(group: Group, momentum: Momentum) -> float:
         return 0.9
     betas = group.get("betas")
     beta = betas[1] if isinstance(betas, tuple | list) and len(betas) > 1 else group.get("alpha")
-    return max(beta, 0.99) if isinstance(beta, float) and beta < 1 else 0.999 if ACCUMULATOR_KEY in group else 0.99
+    if isinstance(beta, float) and beta < 1:
+        return max(beta, 0.99)
+    return 0.999 if ACCUMULATOR_KEY in group else 0.99
 
 
 def _floors(group: Group, updates: int) -> tuple[float, float]:

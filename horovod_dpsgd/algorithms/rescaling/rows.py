@@ -31,10 +31,15 @@ class Fractions(NamedTuple):
 
 @dataclass
 class RareRows:
-    """hits: by a parameter's position, how many of the `updates` had each of its rows.
+    """Corrects the update of each row of a sparse embedding table by how often that row has a gradient.
 
-    recent: by position, the last update that had each row, and a short average of the gaps between such updates. Both
-        are 0 while they are unknown: [rows, 2].
+    The dictionaries are keyed by the position of a table among the optimizer's parameters.
+
+    Attributes:
+        hits: How many of the `updates` had each row.
+        fractions: The parts of the table's gradient that do not average out.
+        recent: The last update that had each row, and a short average of the gaps between such updates, [rows, 2]. Both
+            are 0 while they are unknown.
     """
 
     hits: dict[int, Tensor] = field(default_factory=dict)
@@ -45,7 +50,12 @@ class RareRows:
 
     @torch.no_grad()
     def before_update(self, tables: dict[int, tuple[Tensor, Group, float]], n: float) -> None:
-        """Note the weights and factors of the rows that have a gradient. tables: with their groups and own factors."""
+        """Note the weights and factors of the rows that have a gradient.
+
+        Args:
+            tables: By position, each table with its parameter group and the factor that its learning rate has already.
+            n: The number of learners.
+        """
         for i, (p, group, factor) in tables.items():
             assert p.grad is not None
             known = self.hits.get(i, torch.zeros(0, dtype=torch.int32)).to(p.device)
@@ -62,7 +72,8 @@ class RareRows:
             row_signal = (signal / chance).clamp(max=1)  # in the steps that have the row
             wanted = rate_ratio * (row_signal + (1 - row_signal) * rate_ratio / independent).rsqrt()
             wanted *= _length(group, rate_ratio * (hits + 0.5) + 0.5) / _length(group, hits + 1)
-            self._noted.append((p, rows, p[rows], (wanted / factor).to(p).view(-1, *[1] * (p.dim() - 1))))
+            row_factors = (wanted / factor).to(p).view(-1, *[1] * (p.dim() - 1))
+            self._noted.append((p, rows, p[rows], row_factors))
         self.updates += 1
 
     def _recent_rate(self, position: int, p: Tensor, rows: Tensor) -> Tensor:
@@ -88,6 +99,7 @@ class RareRows:
 
     @torch.no_grad()
     def after_update(self) -> None:
+        """Multiply the change of each noted row by its factor."""
         while self._noted:
             p, rows, before, factors = self._noted.pop()
             p[rows] = before.lerp(p[rows], factors)

@@ -16,9 +16,14 @@ from horovod_dpsgd.pytorch.optimizers import parameters_of
 
 
 class SecondMoment:
-    """Call `measure`, `adjust` and `end_update` in each update. They are collective among the ranks of a sharded model.
+    """Adjusts Adam's second moments. Call `measure`, `adjust` and `end_update` in each update.
 
-    bytes_per_weight: see `Profiles`.
+    These calls are collective among the ranks of a sharded model.
+
+    Args:
+        optimizer: The optimizer that holds the moments.
+        model: The model that it trains.
+        bytes_per_weight: As in `Profiles`.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, bytes_per_weight: float) -> None:
@@ -34,7 +39,11 @@ class SecondMoment:
     def measure(self, traits: list[ParameterTraits], squares: Tensor, step: int, is_due: bool) -> None:
         """Start reading the moments if that `is_due`, or after a surge. The host does not wait for a GPU.
 
-        squares: the result of `SignalEstimator.observe`.
+        Args:
+            traits: How the optimizer updates each parameter.
+            squares: The result of `SignalEstimator.observe`.
+            step: The job's step.
+            is_due: Whether this is the regular measurement of a window.
         """
         if is_due or self._not_averaged is None:  # this walks through all modules
             self._not_averaged = ddp.ignored(self._model)
@@ -54,22 +63,25 @@ class SecondMoment:
         scales = self._horizons.correct_levels(self._sums, n) if self._sums else {}
         if self._means and self.profiles.average(self._means, scales) and self._with_horizon:
             self._horizons.note_changed_sums(self._with_horizon)
-        self._sums = self._means = None
+        self._sums = None
+        self._means = None
         return self._horizons.begin_update(self._with_horizon)
 
     def end_update(self) -> None:
         self._horizons.note_versions(self._with_horizon)
 
     def _find(self, traits: list[ParameterTraits], not_averaged: set[int]) -> dict[int, Moment]:
-        """AMSGrad is left out: it divides by the largest moment so far, which neither forgets nor can be averaged."""
-        states = self._optimizer.state
+        """Return the moments that can be adjusted, by the positions of their parameters."""
         held = ((p, group) for group in self._optimizer.param_groups for p in group["params"])
-        return {
-            i: Moment(p, group, state if "exp_avg_sq" in (state := states.get(p, {})) else {})
-            for i, ((p, group), own) in enumerate(zip(held, traits, strict=True))
-            if own.optimizer_name in WITH_PROFILES and not group.get("amsgrad") and id(p) not in not_averaged
-            if p.requires_grad and p.is_floating_point() and p.numel()
-        }
+        moments = {}
+        for i, ((p, group), own_traits) in enumerate(zip(held, traits, strict=True)):
+            # AMSGrad divides by the largest moment so far, which neither forgets nor can be averaged.
+            if own_traits.optimizer_name not in WITH_PROFILES or group.get("amsgrad") or id(p) in not_averaged:
+                continue
+            if p.requires_grad and p.is_floating_point() and p.numel():
+                state = self._optimizer.state.get(p, {})
+                moments[i] = Moment(p, group, state if "exp_avg_sq" in state else {})
+        return moments
 
     def state_dict(self) -> dict[str, Any]:
         return {"memory": self._horizons.state_dict(), "profiles": self.profiles.state_dict()}

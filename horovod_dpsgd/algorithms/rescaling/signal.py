@@ -56,8 +56,10 @@ class Estimate(NamedTuple):
 class SignalEstimator:
     """The running estimate for a list of parameters. `observe` stays on their device; only `collect` waits for it.
 
-    sketch: the projections of the gradients that were collected last, [WINDOW * PROJECTIONS, tensors], followed by
-        their usage, [WINDOW, tensors]: positive with a gradient, negative without, zero if the step was not observed.
+    Attributes:
+        sketch: The projections of the gradients that were collected last, [WINDOW * PROJECTIONS, tensors], followed by
+            their usage, [WINDOW, tensors]. That is positive with a gradient, negative without, and zero if the step was
+            not observed.
     """
 
     def __init__(self) -> None:
@@ -84,9 +86,16 @@ class SignalEstimator:
     def observe(
         self, parameters: Sequence[Tensor], penalties: Sequence[float], momenta: Sequence[Momentum], step: int
     ) -> Tensor:
-        """Sample the gradients. Returns each sample's squared norm on this rank, in parts: [PROJECTIONS, tensors].
+        """Sample the gradients of a step.
 
-        penalties: for each parameter, the L2 weight decay that the optimizer adds to the gradient.
+        Args:
+            parameters: The optimizer's parameters, in the order of its groups.
+            penalties: For each parameter, the L2 weight decay that the optimizer adds to the gradient.
+            momenta: For each parameter, the momentum that the optimizer normalizes.
+            step: The step's number, which decides its slot in the sketch.
+
+        Returns:
+            Each sample's squared norm on this rank, in parts: [PROJECTIONS, tensors].
         """
         if len(parameters) != len(self._last):
             self._resize(len(parameters))
@@ -111,11 +120,15 @@ class SignalEstimator:
         return Products(*products).square
 
     def _sampled_part(self, position: int, gradient: Tensor | None) -> Tensor | None:
+        """Return the part of a gradient to sample from: all of it, unless only some rows are trained."""
         rows = self._trained_rows.get(position)
-        if gradient is None or rows is None or not len(part := local(gradient)):
+        if gradient is None or rows is None:
             return gradient
-        # The rows of a loaded state may be those of another shard
-        return part[rows.clamp(max=len(part) - 1).to(part.device, non_blocking=True)]
+        shard = local(gradient)
+        if not len(shard):
+            return gradient
+        rows = rows.clamp(max=len(shard) - 1)  # the rows of a loaded state may be those of another shard
+        return shard[rows.to(shard.device, non_blocking=True)]
 
     def _find_trained_rows(self, parameters: Sequence[Tensor], has_missed: Tensor) -> None:
         """Sample only the rows with a gradient where the samples of 3, 7, 15, ... windows in a row were zero.
@@ -140,7 +153,10 @@ class SignalEstimator:
     def collect(self, parameters: Sequence[Tensor], betas: Sequence[float], momenta: Sequence[Momentum]) -> None:
         """Take the observed steps into the estimate. Collective among the ranks that share a sharded model.
 
-        betas: for each parameter, the decay rate of A and B.
+        Args:
+            parameters: As in `observe`.
+            betas: For each parameter, the decay rate of A and B.
+            momenta: As in `observe`.
         """
         rates = torch.tensor([(b, *m) for b, m in zip(betas, momenta, strict=True)], dtype=torch.float64, device="cpu")
         beta, update_beta, stored_beta = rates.T
@@ -220,7 +236,13 @@ class SignalEstimator:
 
 
 def _sketch(projections: Tensor, has_gradient: Tensor, slots: list[int]) -> Tensor:
-    """Return the sketch of some steps. projections: [steps, PROJECTIONS, tensors]. has_gradient: [steps, tensors]."""
+    """Return the sketch of some steps.
+
+    Args:
+        projections: Of each step's sampled gradients, [steps, PROJECTIONS, tensors].
+        has_gradient: Whether a tensor had a gradient, [steps, tensors].
+        slots: The position of each step in the sketch.
+    """
     last_step = {slot: step for step, slot in enumerate(slots)}  # an overdue `collect` has several steps for a slot
     slots = list(last_step)
     steps = list(last_step.values())
@@ -267,8 +289,10 @@ def _sample(tensors: Sequence[Tensor | None], like: Tensor) -> Tensor:
     for piece in pieces:
         if piece is None:
             padded.append(zeros)
-        else:
-            padded += [piece] if piece.numel() == SAMPLES else [piece, zeros[piece.numel() :]]
+            continue
+        padded.append(piece)
+        if piece.numel() < SAMPLES:
+            padded.append(zeros[piece.numel() :])
     return torch.cat(padded).to(like.dtype).view(-1, SAMPLES)
 
 

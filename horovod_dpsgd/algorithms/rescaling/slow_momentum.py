@@ -1,4 +1,4 @@
-"""`slow_momentum`: spread most of each update over many steps, so that learners drift apart less.
+"""Spread most of each update over many steps, so that learners drift apart less (`slow_momentum`).
 
 A learner applies the noise of its own batch long before gossip has spread it. So it applies only 1/G of Adam's
 rescaled update u at once, and the rest through a slow average, in which much of the noise cancels:
@@ -50,9 +50,12 @@ class SlowMomentum:
     """Adds v to the steps of an optimizer whose learning rate the caller divides by `gain`.
 
     v is kept in the optimizer's state, so it is saved, sharded, handed over and reset with Adam's moments.
-    Raises ModelError for an optimizer that it does not support.
 
-    updates: the number of each parameter's updates since START_STEP, by its position in the optimizer.
+    Attributes:
+        updates: The number of each parameter's updates since START_STEP, by its position in the optimizer.
+
+    Raises:
+        ModelError: If it does not support the optimizer.
     """
 
     def __init__(self, optimizer: torch.optim.Optimizer) -> None:
@@ -67,7 +70,8 @@ class SlowMomentum:
     def check_groups(self) -> None:
         """Raise ModelError for a parameter group that it does not support."""
         for group in self._optimizer.param_groups:
-            if (beta_1 := float(group["betas"][0])) > MAX_BETA_1:
+            beta_1 = float(group["betas"][0])
+            if beta_1 > MAX_BETA_1:
                 raise ModelError(f"slow_momentum is unstable with a beta_1 above {MAX_BETA_1}, such as {beta_1:g}")
             for p in group["params"]:
                 # In 16 bits, the shorter steps would be lost to rounding
@@ -81,7 +85,13 @@ class SlowMomentum:
 
     @torch.no_grad()
     def step(self, job_step: int, gain: float, factors: Sequence[float]) -> None:
-        """Call it after the optimizer's step. factors: the rescaling of each parameter, in the order of the groups."""
+        """Update v, and apply it to the weights. Call it after the optimizer's step.
+
+        Args:
+            job_step: The job's step.
+            gain: G.
+            factors: The rescaling of each parameter, in the order of the groups.
+        """
         if job_step < START_STEP:
             return
         states = self._optimizer.state
@@ -105,10 +115,12 @@ class SlowMomentum:
         interval = INTERVAL if isinstance(beta_1, float) and beta_1 >= MIN_BETA_1 else 1
         for each in updated:
             self.updates[each.position] = self.updates.get(each.position, 0) + 1
-        if due := [each for each in updated if self.updates[each.position] % interval == 0]:
+        due = [each for each in updated if self.updates[each.position] % interval == 0]
+        if due:
             steps = [self._count_steps(each.state["step"]) for each in due]
             _follow_updates(due, steps, group, 1 - 1 / gain, interval / (HORIZON * gain), gpu_scratch)
-        self._read_ahead([each.state["step"] for each in updated if (self.updates[each.position] + 1) % interval == 0])
+        due_next = [each for each in updated if (self.updates[each.position] + 1) % interval == 0]
+        self._read_ahead([each.state["step"] for each in due_next])
         pairs = [(each.parameter, _velocity(each.parameter, each.state)) for each in updated]
         for _, weights, velocities in _buckets(pairs, gpu_scratch):
             if isinstance(lr, Tensor):  # passing it as `alpha` would synchronize with the GPU
@@ -117,7 +129,7 @@ class SlowMomentum:
                 torch._foreach_sub_(weights, _widened(velocities, weights), alpha=lr)
 
     def _read_ahead(self, counts: list[Tensor]) -> None:
-        """A fused optimizer counts its steps on the GPU. They are copied one update early, which saves a wait."""
+        """Start copying the step counts that a fused optimizer keeps on the GPU, one update early to save a wait."""
         for device in {count.device for count in counts if _is_on_gpu(count)}:
             there = [count for count in counts if count.device == device]
             copy = Readback(torch.stack([local(count) for count in there]))
@@ -133,7 +145,16 @@ class SlowMomentum:
 def _follow_updates(
     due: list[_Updated], steps: list[float], group: Group, share: float, rate: float, gpu_scratch: int
 ) -> None:
-    """Move each v by the fraction `rate` towards a `share` of the last rescaled update. steps: Adam's counts."""
+    """Move each v towards the last rescaled update.
+
+    Args:
+        due: The parameters whose v to move.
+        steps: Adam's step count for each of them.
+        group: Their parameter group.
+        share: The share of the update that goes through v.
+        rate: The fraction of the way that v moves.
+        gpu_scratch: The most elements of temporary tensors on a GPU.
+    """
     beta_1, beta_2 = map(float, group["betas"])
     roots = [(1 - beta_2**step) ** 0.5 for step in steps]
     scales = [rate * share * each.factor * roots[i] / (1 - beta_1 ** steps[i]) for i, each in enumerate(due)]
@@ -145,8 +166,8 @@ def _follow_updates(
         updates = torch._foreach_div(exp_avgs, denominators)
         del denominators
         torch._foreach_mul_(updates, [scales[i] for i in indices])
-        if _is_on_gpu(lr := group["lr"]):  # the host does not know whether it is 0
-            torch._foreach_mul_(updates, lr.squeeze().sign())
+        if _is_on_gpu(group["lr"]):  # the host does not know whether it is 0
+            torch._foreach_mul_(updates, group["lr"].squeeze().sign())
         torch._foreach_add_(updates, _widened(velocities, updates), alpha=1 - rate)
         torch._foreach_copy_(velocities, updates)
         del updates

@@ -1,4 +1,4 @@
-"""The running statistics behind the formulas of `signal`. Each field is a vector with an entry for each tensor.
+"""Keep the running statistics behind the formulas of `signal`. Each field is a vector with an entry for each tensor.
 
 State dicts hold the fields stacked, so their order is part of the checkpoint format.
 """
@@ -38,7 +38,15 @@ class GradientStats(NamedTuple):
     def updated(
         self, step: Products, is_usable: Tensor, beta: Tensor, update_beta: Tensor, stored_beta: Tensor
     ) -> "GradientStats":
-        """Add a step for the tensors in which it `is_usable`. update_beta, stored_beta: see `Momentum`."""
+        """Return the statistics with one more step.
+
+        Args:
+            step: What was measured in it.
+            is_usable: Whether each tensor had a finite gradient. The others keep their statistics.
+            beta: The decay rate of the powers.
+            update_beta: As in `Momentum`.
+            stored_beta: As in `Momentum`.
+        """
         plain_rate = self.gradients.reciprocal()  # gives a plain mean of the first few
         rate = plain_rate.clamp(min=SMOOTHING)
         mean = self.mean_product.lerp(step.with_last, rate)
@@ -46,9 +54,8 @@ class GradientStats(NamedTuple):
         variance = self.product_variance.lerp(change.square() / 2, plain_rate.clamp(min=SMOOTHING / 2))
         standard_error = (variance * rate / (2 - rate)).sqrt()
         signal = mean + 2 * (-mean - standard_error).clamp(min=0)
-        noise, stored_noise = (
-            b.square() * self.stored_noise + (1 - b).square() * step.square for b in (update_beta, stored_beta)
-        )
+        noise = update_beta.square() * self.stored_noise + (1 - update_beta).square() * step.square
+        stored_noise = stored_beta.square() * self.stored_noise + (1 - stored_beta).square() * step.square
         is_paired = is_usable & (self.gradients > 0)  # the first gradient has none before it
         return GradientStats(
             gradients=self.gradients + is_usable,
@@ -73,7 +80,13 @@ class PartnerStats(NamedTuple):
     product_variance: Tensor
 
     def updated(self, own: Tensor, other: Tensor, signal_fraction: Tensor) -> "PartnerStats":
-        """Add the projections of two sketches. The partner's may have any scale. signal_fraction: r in their steps."""
+        """Return the statistics with one more comparison.
+
+        Args:
+            own: The projections of this learner's sketch.
+            other: Those of the partner's, which may have any scale.
+            signal_fraction: r in their steps.
+        """
         products = (own * other * own.norm(dim=0) / other.norm(dim=0)).nan_to_num(0)
         power = own.square().sum(0) * other.any(0)
         return PartnerStats(
@@ -94,4 +107,6 @@ class UsageCounts(NamedTuple):
     def updated(self, own: Tensor, other: Tensor) -> "UsageCounts":
         """Add the usage of two sketches."""
         steps = UsageCounts(observed=own != 0, used=own > 0, used_alone=(own > 0) & (other < 0))
-        return UsageCounts(*SKETCH_DECAY * torch.stack(self) + (torch.stack(steps) & (other != 0)).sum(1))
+        observed_by_both = torch.stack(steps) & (other != 0)
+        counts = SKETCH_DECAY * torch.stack(self) + observed_by_both.sum(1)
+        return UsageCounts(*counts)

@@ -1,4 +1,4 @@
-"""Trial steps of a small copy of an optimizer, which show how another library's optimizer updates."""
+"""Take trial steps with a small copy of an optimizer, to find out how another library's optimizer updates."""
 
 import inspect
 from typing import Any, NamedTuple
@@ -41,14 +41,26 @@ def trial(
 ) -> Trial:
     """Let a new `miniature` of the optimizer take steps. All trials get the same random numbers.
 
-    noise, signal: the sizes of the changing and of the constant part of the gradients.
-    factors: of the tensors' learning rates. They alternate, which reveals optimizers that treat a group as a whole.
-    decay: the weight decay. min_decay: its lower bound in the groups that have any.
-    change: the size of a change to the weights halfway, when the optimizer has begun to keep any copies of them. With
-        one, no tensor is left out, since these copies may be in a list. The rows then hold only a sample.
+    Args:
+        optimizer: The optimizer to copy.
+        steps: The number of steps.
+        noise: The size of the changing part of the gradients.
+        signal: The size of their constant part.
+        factors: Multiply the tensors' learning rates. They alternate, which reveals optimizers that treat a group as a
+            whole.
+        decay: The weight decay.
+        min_decay: Its lower bound in the groups that have any.
+        change: The size of a change to the weights halfway, when the optimizer has begun to keep any copies of them.
+            With one, no tensor is left out, since these copies may be in a list. The rows then hold only a sample.
+        keeps_state: As in `miniature`.
     """
     small = miniature(optimizer, keeps_state)
-    stand_ins, width = (_prune(small), None) if change is None else ([], ELEMENTS)
+    if change is None:
+        stand_ins = _prune(small)
+        width = None
+    else:
+        stand_ins = []
+        width = ELEMENTS
     groups = small.param_groups
     weights = parameters_of(small)
     each = [factors[1 - position % 2] for group in groups for position in range(len(group["params"]))]
@@ -74,12 +86,16 @@ def trial(
             closure()
             split = SplitGroups(small, each, [1] * len(each))
             with guard:
-                small.step(closure) if takes_closure else small.step()
+                if takes_closure:
+                    small.step(closure)
+                else:
+                    small.step()
             split.restore()
             if not split.is_consistent():
                 raise ValueError("it stores values in its parameter groups that depend on the learning rate")
-            for p in weights if step == steps // 2 and change is not None else ():
-                p.data.add_(_noise(p, change or 0))
+            if change is not None and step == steps // 2:
+                for p in weights:
+                    p.data.add_(_noise(p, change))
             path.append(_rows(weights, width))
     moves = torch.stack(path[1:]) - path[0]
     counts = [len(group["params"]) for group in groups]
