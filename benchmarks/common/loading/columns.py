@@ -116,8 +116,13 @@ class Columns(NamedTuple):
 def are_predictions(header: Sequence[str], rules: Rules = CURRENT) -> bool:
     """Return whether these columns have the form in which `predict` writes its output."""
     if rules.suspects_columns:
-        return any(set(names) <= set(header) for names in PREDICTED)
+        return resemble_predictions(header)
     return any(list(header[: len(names)]) == names for names in PREDICTED)
+
+
+def resemble_predictions(header: Sequence[str]) -> bool:
+    """Return whether the columns that `predict` writes are among these, in any order."""
+    return any(set(names) <= set(header) for names in PREDICTED)
 
 
 def holds_predictions(path: Path, rules: Rules = CURRENT) -> bool:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.common.loading import side_files, splits, tables, unpacking
-from benchmarks.common.loading.columns import Columns, are_predictions
+from benchmarks.common.loading.columns import Columns, are_predictions, resemble_predictions
 from benchmarks.common.loading.listing import Listing, split_of
 from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import as_text
@@ -168,10 +168,9 @@ class Manifests:
         doubtful: Headers = {}
         results: Headers = {}
         for name, header in headers:
-            is_of_predict = are_predictions(header, self.rules)
             may_give_way = not side_files.is_documented(name) or (self.rules.suspects_columns and self.are_optional)
-            is_doubtful = may_give_way and (is_of_predict or side_files.has_result_column(header))
-            if is_of_predict and not self._has_true_targets(header):
+            is_doubtful = may_give_way and (resemble_predictions(header) or side_files.has_result_column(header))
+            if are_predictions(header, self.rules) and not self._has_true_targets(header):
                 self.predictions.append(name)
             elif side_files.is_named_as_results(name) or (is_doubtful and self.rules.suspects_columns):
                 results[name] = header

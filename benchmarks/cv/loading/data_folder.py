@@ -137,10 +137,13 @@ class DataFolder:
         """Return whether the folders label the images, so that no table is needed."""
         if self.known_classes:
             return any(map(self.class_sizes, splits.SPELLINGS))
-        names = list(self.class_sizes("train"))
-        if not self.folders and not self.rules.drops_result_folders:  # photos/ beside outputs/ may need its table
-            names = [name for name in names if not side_files.RESULT_FOLDER.fullmatch(name)]
-        return len(names) > 1
+        is_complete = bool(self.class_sizes("train"))
+        if self.folders or not is_complete:
+            return is_complete
+        # outputs/ may be a class, but it does not outweigh the table that labels photos/ beside it
+        certain = folder_roles.data_folders(self.top, self.listing, drops_results=True)
+        without = [*self.not_classes(), *set(subfolders(self.top)).difference(certain)]
+        return bool(folder_roles.complete_classes(self.top, self.listing, without, known=()))
 
     @cached_property
     def _class_of_folder(self) -> dict[str, str]:

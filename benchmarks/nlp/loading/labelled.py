@@ -134,8 +134,12 @@ def find(data: Path, split: str, reader: Reader, rules: Rules = CURRENT) -> Spli
     if split == "test" and not heldout:
         raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
     unread = _unread(data, folder, train, heldout.paths if heldout else (), reader.columns)
-    if unread:
-        reader.say(not_read(abridged(unread), layouts.READ_THEM))
+    scorable = [path for path in unread if splits.named_in(path.name) in splits.HELD_OUT]
+    others = [path for path in unread if path not in scorable]
+    if scorable:
+        reader.say(not_read(abridged(scorable), "evaluate scores a table that you pass as --data-dir"))
+    if others:
+        reader.say(not_read(abridged(others), layouts.READ_THEM))
     if not heldout and data.is_dir() and layouts.find(folder, "test"):
         reader.say("warning: the test part is not used; --set data_options.heldout=test evaluates on it")
     return SplitFiles(data, folder, train, heldout, split)

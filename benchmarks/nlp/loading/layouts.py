@@ -117,7 +117,7 @@ def heldout_part(
     if other and not rules.holdout_precedes_test and other == named(folder, splits.LAST_CHOICE, about, train, rules):
         test = find(folder, "test", about, rules)
         if test and (can_score is None or can_score(test, folder)):
-            advice = "to hold it out rather than the test split, rename it valid, or pass it to evaluate as --data-dir"
+            advice = "the test split comes first. Rename it valid, or pass it to evaluate as --data-dir"
             return "test", replace(test, remarks=(*test.remarks, not_read(listed(other.paths), advice)))
     return split, other
 

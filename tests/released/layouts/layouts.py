@@ -262,6 +262,7 @@ def many_results_beside_a_table(f):
     f.train = f.loose_images("photos")
     f.table(f.pick("labels", "list"), "file label", f.train)
     f.images(f.pick("outputs", "results"), 20)
+    f.images("reports/week1", f.pick(0, 8))
 
 
 # ---- images: the held-out split ----
