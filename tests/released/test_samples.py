@@ -1,14 +1,21 @@
 """What the releases have stored resumes, and reaches the loss that it reached then. `make_samples.py` wrote it."""
 
 import json
+import runpy
 import shutil
+import sys
 import tarfile
+from unittest.mock import patch
 
 import pytest
+import torch
 from conftest import REPOSITORY, find_program, slow
+from export import language, vision
 
+from benchmarks.common import network_source
+from horovod_dpsgd.export import _write
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training.storage import model_folder, saved_model
+from horovod_dpsgd.training.storage import saved_model
 from released.jobs import END, SAMPLES, SAVED, launch, train
 
 pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Python 3.14 will, by default, filter")]
@@ -30,6 +37,25 @@ def read(path):
     return json.loads(path.read_text())
 
 
+def heldout_loss_of_export(run, weights, data, config):
+    """Exports `weights` with the model's files in `run`, and runs the export's usage.py on the raw held-out data."""
+    _write(weights, {}, run / "model.pt", run, "the resumed run")
+    (run / "data").symlink_to(data)
+    with patch.object(sys, "path", list(sys.path)), torch.no_grad():
+        forget_exported_network()
+        variables = runpy.run_path(str(run / "model-files" / "usage.py"))
+        forget_exported_network()
+        if config["task"] == "text":
+            return float(language.text_loss(run, variables, config["data_options"]["block_size"]))
+        return float(vision.heldout_loss(run, variables))
+
+
+def forget_exported_network():
+    """Every export has its own copy of this package."""
+    for name in [name for name in sys.modules if name.partition(".")[0] == network_source.PACKAGE]:
+        del sys.modules[name]
+
+
 def test_optimizer_states_resume(tmp_path):
     for release, path in ARCHIVES.items():
         shutil.unpack_archive(path, tmp_path / release)
@@ -48,11 +74,18 @@ def test_a_run_resumes(tmp_path, release, name):
     then, first_line = read(result), json.loads(metrics.read_text().splitlines()[0])
     assert runs.load(folder / name).heldout_loss == then["heldout"]["loss"]
     assert saved_model.load([folder / name], None, False).step == SAVED
-    if (folder / name / "export/loading.json").exists():
-        assert "load_state_dict" in model_folder.loading_code(folder / name, single_file=True)
+    has_loading_code = (folder / name / "export/loading.json").exists()
+    if has_loading_code:  # a resume may write today's files over the release's
+        shutil.copytree(folder / name / "export", tmp_path / "released" / "export")
     result.unlink()
     train(REPOSITORY, folder, name, "--recipe", f"{name}.yaml", "--resume", "auto")
     now = read(result)
     assert now["steps"] == END and now["heldout"]["loss"] == pytest.approx(then["heldout"]["loss"], rel=ROUNDING)
     if not name.endswith("elastic"):  # had it begun again, a fixed group would reach the same loss, in other times
         assert first_line["step"] <= SAVED and json.loads(metrics.read_text().splitlines()[0]) == first_line
+    if has_loading_code:
+        weights = saved_model.load([folder / name], None, False).weights
+        loss = heldout_loss_of_export(
+            tmp_path / "released", weights, folder / then["config"]["data_dir"], then["config"]
+        )
+        assert loss == pytest.approx(then["heldout"]["loss"], rel=ROUNDING)
