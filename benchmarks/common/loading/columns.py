@@ -30,9 +30,11 @@ SIMILAR = 0.5  # share of equal characters above which two texts are spellings o
 class Columns(NamedTuple):
     """The columns that a program reads.
 
-    usual: for each role ("file", "split" and others), groups of equally likely names, the likeliest group first.
-    target: the role of what is learned, or "". option: how users name the column of a role, with {} for the role.
-    chosen: the names or numbers that they gave, by role; "" turns a column off.
+    Attributes:
+        usual: For each role ("file", "split" and others), groups of equally likely names, the likeliest group first.
+        target: The role of what is learned, or "".
+        option: How users name the column of a role, with {} for the role.
+        chosen: The names or numbers that they gave, by role. "" turns a column off.
     """
 
     usual: Mapping[str, Sequence[str]]
@@ -41,7 +43,7 @@ class Columns(NamedTuple):
     chosen: Mapping[str, str | None]
 
     def of(self, table: Path, listing: Listing) -> dict[str, str]:
-        """Like `find`, but the table may lack a header. listing: the files that its rows may name."""
+        """Like `find`, but the table may lack a header. The column of the files is then found by the `listing`."""
         if tables.reader_of(table) not in (tables.csv_rows, None):
             return self.find(table, self.header(table))
         if any(name and name.isdecimal() for name in self.chosen.values()):
@@ -49,7 +51,8 @@ class Columns(NamedTuple):
         try:
             return self.find(table, self.header(table))
         except DataError:
-            if found := self._without_header(table, listing):
+            found = self._without_header(table, listing)
+            if found:
                 return found
             raise
 
@@ -90,8 +93,10 @@ class Columns(NamedTuple):
         chosen = self.chosen.get(role)
         if chosen and tables.name_of(chosen, header) in header:
             return [tables.name_of(chosen, header)]
-        for group in map(str.split, self.usual[role]) if chosen is None else [[chosen]]:
-            if found := [name for name in header if _plain(name) and _plain(name) in map(_plain, group)]:
+        groups = [group.split() for group in self.usual[role]] if chosen is None else [[chosen]]
+        for group in groups:
+            found = [name for name in header if _plain(name) and _plain(name) in map(_plain, group)]
+            if found:
                 return found
         return []
 

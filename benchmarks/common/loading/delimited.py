@@ -23,7 +23,13 @@ Skip = Callable[[str], None]  # is given a line that names a row, and says why i
 
 
 class Layout(NamedTuple):
-    """top: the line number of the header, or 0 if there is none. names: those of the columns."""
+    """The form of a CSV or TSV file.
+
+    Attributes:
+        top: The line number of the header, or 0 if there is none.
+        separator: The character between the fields.
+        names: Those of the columns.
+    """
 
     top: int
     separator: str
@@ -97,7 +103,7 @@ def _with_header(path: Path, columns: Sequence[str]) -> Layout:
 
 
 def _split(line: str, separator: str, strict: bool = False) -> list[str]:
-    """Return the fields of a single line. strict: quotation marks that do not enclose a field are text."""
+    """Return the fields of a single line. If `strict`, quotation marks that do not enclose a field are text."""
     if separator == " ":
         first, rest = SPACED.findall(line.strip())[0]
         return [first, *(rest.split() if all(map(str.isdecimal, rest.split())) else [rest])]
@@ -116,7 +122,8 @@ def rows(path: Path, layout: Layout, skip: Skip) -> Iterator[tuple[int, list[str
     while True:
         number = lines.begin_row()
         try:
-            if (row := next(reader, None)) is None:
+            row = next(reader, None)
+            if row is None:
                 return
             if "".join(row[len(names) :]).strip():
                 raise csv.Error(f"{len(row)} fields, but {len(names)} in the {'header' if top else 'other rows'}")

@@ -22,11 +22,14 @@ FEW = 10  # up to this many different labels are accepted as classes, even if th
 
 def name_of(value: object, place: str, missing: Collection[str]) -> str:
     """Return a label's name, which is the same in all file formats, or "" if the label is missing."""
-    name = value.decode(errors="replace") if isinstance(value, bytes) else "" if value is None else str(value)
+    if value is None:
+        return ""
+    name = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
     name = " ".join(name.split())
     if isinstance(value, list | dict) or LIST.fullmatch(name):
         raise DataError(f"{place}: the label {name[:40]} is a list, but a sample must have exactly one class")
-    if integer := INTEGER.fullmatch(name):
+    integer = INTEGER.fullmatch(name)
+    if integer:
         name = integer[1]
     if name in missing or NEVER_A_CLASS.fullmatch(name):
         return ""
@@ -66,7 +69,8 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
         )
     spellings: dict[str, str] = {}
     for name in names:
-        if (other := spellings.setdefault(_normalized(name), name)) != name:
+        other = spellings.setdefault(_normalized(name), name)
+        if other != name:
             pair = f"{other} and {name} differ only in case"
             if other.casefold() != name.casefold():
                 pair = f"{other!a} and {name!a} are two spellings of one label"
@@ -81,7 +85,8 @@ def doubts(counts: Counter[str]) -> Iterator[str]:
     words = [name for name in names if not NUMBER.fullmatch(name)]
     uses = Counter(item for name in words for item in _items(name, ",;|/+& "))
     lists = [name for name in words if len(_items(name)) > 1 and any(uses[item] > 1 for item in _items(name))]
-    lists += [name for name in words if len(items := _items(name, "/+& ")) > 1 and items <= counts.keys()]
+    joined = {name: _items(name, "/+& ") for name in words}
+    lists += [name for name, items in joined.items() if len(items) > 1 and items <= counts.keys()]
     abbreviated = [(a, b) for a, b in pairwise(words) if (a + b).isalpha() and b.casefold().startswith(a.casefold())]
     suspects = {
         "may mean a missing label (see data_options.missing_labels)": [n for n in words if n.lower() in MAYBE_MISSING],

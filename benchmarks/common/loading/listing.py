@@ -23,8 +23,10 @@ Entries = Iterator[os.DirEntry[str]]
 class Listing:
     """The files below `root` that have one of `suffixes`. Paths are relative strings, as Path objects are too slow.
 
-    counts: how many each folder has, by its path with a final slash; tables: the tables below `root`; lists: the text
-    files that may be tables, such as train.txt.
+    Attributes:
+        counts: How many each folder has, by its path with a final slash.
+        tables: The tables below `root`.
+        lists: The text files that may be tables, such as train.txt.
     """
 
     def __init__(self, root: Path, suffixes: tuple[str, ...]) -> None:
@@ -78,13 +80,17 @@ class Listing:
         for path in (scope + name, name.removeprefix(self._absolute)):
             if path in self.files:
                 return path
-        if name.startswith(("/", "../")) and os.path.isfile(path := os.path.join(table.parent, name)):
-            return os.path.abspath(path).removeprefix(self._absolute)
-        if found := self._ending_in(name, scope, split, label):
+        if name.startswith(("/", "../")):
+            path = os.path.join(table.parent, name)
+            if os.path.isfile(path):
+                return os.path.abspath(path).removeprefix(self._absolute)
+        found = self._ending_in(name, scope, split, label)
+        if found:
             if len(found) > 1:
                 raise DataError(f"{table}: {name} could be any of {abridged(sorted(found))}: write its whole path")
             return found[0]
-        if (elsewhere := resolve_path(name, table.parent)).is_file():
+        elsewhere = resolve_path(name, table.parent)
+        if elsewhere.is_file():
             return os.path.abspath(elsewhere).removeprefix(self._absolute)
         parts = name.split("/")
         tails = ("/".join(parts[first:]) for first in range(1, len(parts)))
@@ -109,7 +115,8 @@ class Listing:
             index = self._indexes[depth] = {}
             for path in self.files:
                 key = self._key("/".join(path.split("/")[-depth:]))
-                if (others := index.setdefault(key, path)) is not path:
+                others = index.setdefault(key, path)
+                if others is not path:
                     index[key] = f"{path}\0{others}"
                     if len({split_of(path), split_of(others.partition("\0")[0])} - {""}) > 1:
                         self._splits_share_names = True
@@ -184,8 +191,10 @@ def resolve_path(file: str, folder: Path) -> Path:
     plain = file.replace("\\", "/")  # from Windows
     forms = (unicodedata.normalize(form, plain) for form in ("NFC", "NFD"))  # the table's may not be that of the disk
     for form in dict.fromkeys((file, *forms)):
-        for place in [""] if os.path.isabs(form) else _search_folders(folder, os.getcwd()):
-            if os.path.exists(path := os.path.join(place, form)):  # Path objects are slow for a million lines
+        places = [""] if os.path.isabs(form) else _search_folders(folder, os.getcwd())
+        for place in places:
+            path = os.path.join(place, form)  # Path objects are slow for a million lines
+            if os.path.exists(path):
                 return Path(path)
     return folder / file
 

@@ -27,9 +27,13 @@ Headers = dict[str, list[str]]  # the names of the columns, by the relative path
 
 
 class Table(NamedTuple):
-    """A manifest. split: what its name or folder says, or ""; columns: the name of each, by role.
+    """A manifest, and the columns that are read.
 
-    one_hot: a column for each class, if there is no label column. `columns` then has the first of them as the label.
+    Attributes:
+        path: Its file.
+        split: What its name or folder says, or "".
+        columns: The name of each, by role.
+        one_hot: A column for each class, if there is no label column. `columns` then has the first as the label.
     """
 
     path: Path
@@ -41,8 +45,12 @@ class Table(NamedTuple):
 class Rows(NamedTuple):
     """The rows of a table in one split, by column, as an object for each of a million rows would be too large.
 
-    files: as `Listing.locate` returns them; cells: the text of each other role; missing: the rows whose file was not
-    found, and is as the table names it; split_cells: the text of the split column, if there is one.
+    Attributes:
+        table: That of the rows.
+        files: As `Listing.locate` returns them.
+        cells: The text of each other role.
+        missing: The rows whose file was not found, and is as the table names it.
+        split_cells: The text of the split column, if there is one.
     """
 
     table: Table
@@ -122,7 +130,8 @@ class Manifests:
         except tables.MissingColumn:
             if self.columns.target != "label" or self.columns.chosen.get("label"):
                 raise
-            if not (one_hot := self._one_hot_columns(path)):
+            one_hot = self._one_hot_columns(path)
+            if not one_hot:
                 raise
         columns = self.columns._replace(chosen={**self.columns.chosen, "label": one_hot[0]})
         return Table(path, self._split(path), columns.find(path, columns.header(path)), one_hot)
@@ -130,7 +139,8 @@ class Manifests:
     def _one_hot_columns(self, path: Path) -> tuple[str, ...]:
         """Return the columns of zeros and ones, if there are several, and most of the first rows have a one in them."""
         header = self.columns.header(path)
-        if not (files := self.columns.candidates("file", header)):
+        files = self.columns.candidates("file", header)
+        if not files:
             return ()
         rows = islice(tables.records(path, files), tables.ROWS)
         others = [name for name in header if name not in files and name not in self.columns.chosen.values()]
@@ -281,20 +291,23 @@ class Manifests:
         valid = by_split["valid"]
         by_split["valid"] = [t for t in valid if splits.spelling_in(str(t.path)) in splits.FIRST_CHOICE] or valid
         for split, some in by_split.items():
-            names, folders = [table.path.name for table in some], {table.path.parent for table in some}
+            names = [table.path.name for table in some]
+            folders = {table.path.parent for table in some}
             one_in_each_folder = len(folders) == len(some) and all(name.startswith("metadata.") for name in names)
             if not one_in_each_folder and not (len(folders) == 1 and tables.are_shards(names)):
                 listed = abridged([table.path for table in some])
                 raise DataError(f"several tables could hold the {split or 'train'} split ({listed}): {self.choice}")
         chosen = [table for some in by_split.values() for table in some]
-        if unread := [table.path for table in unsplit + valid if table not in chosen]:
+        unread = [table.path for table in unsplit + valid if table not in chosen]
+        if unread:
             self.remarks.append(not_read(abridged(unread), self.choice))
         return chosen
 
     def rows(self, split: str) -> list[Rows]:
         """Return the rows of a split, or for "" those of no split. Tables of other splits are not read."""
         needed = [table for table in self.tables if table.split in (split, "") or "split" in table.columns]
-        if unread := [table for table in needed if table.path not in self._read]:
+        unread = [table for table in needed if table.path not in self._read]
+        if unread:
             with bar(f"reading {self.listing.root}", len(unread), "table", leave=False) as progress:
                 for table in unread:
                     self._read[table.path] = self._by_split(table)

@@ -43,13 +43,21 @@ def named_in(name: str) -> str:
 @lru_cache(maxsize=2**16)
 def of_folder(path: str) -> str:
     """Return the split of the first folder in a path with a name like train or test_images, but not test_tube."""
-    return next((SPLITS[match[1].lower()] for name in path.split("/") if (match := FOLDER.fullmatch(name))), "")
+    return SPLITS.get(_first_spelling(path.split("/")), "")
 
 
 @lru_cache(maxsize=2**16)
 def spelling_in(name: str) -> str:
     """Return how a name or path spells its split: "dev" for lists/DevSet.csv. Return "" if it names none."""
-    return next((match[1].lower() for word in reversed(WORD.findall(name)) if (match := FOLDER.fullmatch(word))), "")
+    return _first_spelling(reversed(WORD.findall(name)))
+
+
+def _first_spelling(names: Iterable[str]) -> str:
+    for name in names:
+        match = FOLDER.fullmatch(name)
+        if match:
+            return match[1].lower()
+    return ""
 
 
 def canonical(name: str) -> str:
@@ -60,7 +68,8 @@ def canonical(name: str) -> str:
 def folder_of(split: str, folders: Iterable[Path]) -> Path | None:
     """Return the folder of a split: train rather than train_extra. Raises DataError if several fit equally well."""
     fitting = {path.name: path for path in folders if split in (named_in(path.name), path.name.lower())}
-    if exact := [name for name in SPELLINGS.get(split, ()) if name in fitting]:
+    exact = [name for name in SPELLINGS.get(split, ()) if name in fitting]
+    if exact:
         return fitting[exact[0]]
     best = [path for name, path in fitting.items() if name.lower() in SPLITS] or list(fitting.values())
     if len(best) > 1:

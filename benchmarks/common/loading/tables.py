@@ -119,7 +119,7 @@ def holds_files(path: Path, column: str) -> bool:
 
 
 def csv_rows(path: Path, columns: Sequence[str], skip: Skip = refuse) -> Rows:
-    """Read a CSV or TSV file. skip: is told of each damaged row."""
+    """Read a CSV or TSV file. `skip` is told of each damaged row."""
     layout = delimited.layout_for(path, [column for column in columns if column != RECORD])
     no_header = " (if the file has no header, add a first line that names the columns, or select them by number)"
     columns = [name_of(column, layout.names) for column in columns]
@@ -129,7 +129,7 @@ def csv_rows(path: Path, columns: Sequence[str], skip: Skip = refuse) -> Rows:
 
 
 def json_rows(path: Path, columns: Sequence[str], skip: Skip = refuse) -> Rows:
-    """Read JSON Lines, or a JSON array of objects. skip: is told of each damaged line."""
+    """Read JSON Lines, or a JSON array of objects. `skip` is told of each damaged line."""
     for place, record in _objects(path, skip):
         if isinstance(record, list) and all(isinstance(item, dict) for item in record):
             record = {"messages": record}  # a conversation without an object around it
@@ -177,9 +177,11 @@ def fasttext_rows(path: Path, columns: Sequence[str]) -> Rows:
 def by_content(path: Path, columns: Sequence[str]) -> Rows:
     """Read a file whose name does not tell its format, such as train.txt."""
     first = next(filter(str.strip, text_files.lines(path)), "")
-    is_json = first.startswith(('{"', '[{"'))
-    reader = fasttext_rows if FASTTEXT_LABEL.search(first) else json_rows if is_json else csv_rows
-    return reader(path, columns)
+    if FASTTEXT_LABEL.search(first):
+        return fasttext_rows(path, columns)
+    if first.startswith(('{"', '[{"')):
+        return json_rows(path, columns)
+    return csv_rows(path, columns)
 
 
 READERS: dict[str, Reader] = {
@@ -195,7 +197,7 @@ def reader_of(path: Path) -> Reader | None:
 
 
 def records(path: Path, header: Sequence[str] = ()) -> Iterator[dict[str, Any]]:
-    """Yield each row as a dictionary. header: columns by which the header of a CSV file is recognized."""
+    """Yield each row as a dictionary. The header of a CSV file is recognized by the columns in `header`."""
     reader = reader_of(path) or csv_rows
     rows = _objects(path) if reader is json_rows else ((at, row[0]) for at, row in reader(path, [RECORD, *header]))
     for place, record in rows:
@@ -205,7 +207,7 @@ def records(path: Path, header: Sequence[str] = ()) -> Iterator[dict[str, Any]]:
 
 
 def usable_records(path: Path, column: str, skip: Skip) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Yield the place and the cells of each row of a table with this column. skip: is told of each damaged row."""
+    """Yield the place and the cells of each row of a table with this column. `skip` is told of each damaged row."""
     if reader_of(path) is arrow_rows:
         rows = arrow_rows(path, [RECORD])
     elif reader_of(path) is json_rows:
@@ -248,7 +250,8 @@ def missing_shards(paths: Sequence[Path]) -> Iterator[str]:
     sets: dict[Path, dict[int, Path]] = defaultdict(dict)
     totals: dict[Path, int] = {}
     for path in paths:
-        if match := SHARD.match(path.name):
+        match = SHARD.match(path.name)
+        if match:
             name = path.parent / match["set"]
             number = int(match["number"])
             total = int(match["all"])
@@ -269,7 +272,9 @@ def as_text(cell: object) -> str:
         return cell.strip()
     if isinstance(cell, dict) and "path" in cell:  # a file, as `datasets` writes it to JSON
         return as_text(cell["path"])
-    return "" if cell is None else cell.decode(errors="replace") if isinstance(cell, bytes) else str(cell)
+    if isinstance(cell, bytes):
+        return cell.decode(errors="replace")
+    return "" if cell is None else str(cell)
 
 
 def as_bytes(value: object, place: str) -> bytes:

@@ -1,4 +1,4 @@
-"""Random crops and flips. Small images are augmented a whole batch at a time."""
+"""Crop and flip images at random. Small images are augmented a whole batch at a time."""
 
 import math
 from dataclasses import dataclass

@@ -1,4 +1,4 @@
-"""Images on disk with one folder for each class: the layout of ImageNet and of torchvision's ImageFolder."""
+"""Find images that have one folder for each class: the layout of ImageNet and of torchvision's ImageFolder."""
 
 import os
 import re
@@ -43,10 +43,14 @@ def split_folders(folders: list[Path]) -> list[Path]:
 def find(root: Path, classes: tuple[str, ...] | None = None, without: Sequence[str] = ()) -> ImageFiles:
     """Return the images below `root`. Raises DataError if there are none.
 
-    classes: the classes of the training part; some of them may have no images here. By default every folder is a
-    class, and DataError is raised for a folder without images. without: folders that are not classes.
+    Args:
+        root: The folder of the class folders.
+        classes: Those of the training part, of which some may have no images here. By default every folder is a class,
+            and DataError is raised for a folder without images.
+        without: Folders that are not classes.
     """
-    if classes and (solved := _kaggle_validation(root)):
+    solved = _kaggle_validation(root) if classes else {}
+    if solved:
         return _labelled(root, solved, classes)
     by_class: dict[str, list[bytes]] = {}
     left_out: Counter[str] = Counter()
@@ -65,7 +69,8 @@ def find(root: Path, classes: tuple[str, ...] | None = None, without: Sequence[s
     if not any(by_class.values()):
         raise DataError(f"the class folders in {root} have no images ({', '.join(SUFFIXES)})")
     remarks = []
-    if unsorted := len(_names_of_images(root)):
+    unsorted = len(_names_of_images(root))
+    if unsorted:
         advice = f"move them into {root}/CLASS/, or {LIST_THEM}"
         remarks.append(f"warning: {root}: left out {unsorted:,} images in no class folder: {advice}")
     if left_out:
@@ -132,7 +137,8 @@ def _names_of_images(root: Path) -> list[bytes]:
 
 def _kaggle_validation(root: Path) -> dict[str, list[bytes]]:
     """Return ImageNet's validation images by class, if they lie in `root` itself and Kaggle's table is above it."""
-    table = next((path for folder in [*root.absolute().parents][:4] if (path := folder / SOLUTION).is_file()), None)
+    places = (folder / SOLUTION for folder in root.absolute().parents[:4])
+    table = next(filter(Path.is_file, places), None)
     if table is None or any(entry.is_dir() for entry in os.scandir(root)):
         return {}
     return _annotated(_names_of_images(root), table)

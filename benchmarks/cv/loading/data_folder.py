@@ -30,12 +30,13 @@ ADVICE_OF_EVALUATE = "a header as in the run's data", "--data-dir FILE scores a 
 class LayoutOptions(Options):
     """The data_options that say how a folder is read.
 
-    manifests: the tables, relative to the folder (default: they are searched for).
-    file_column, label_column, split_column: their columns (default: by the usual names).
-    missing_labels: the labels that mean "no label".
-    heldout_fraction: hold out this much of each class of the training split (default: 0.1, if no other has labels).
-    group_column: images with the same value in it, such as a patient, are all held out or all trained on.
-    find_copies: read all files, and treat identical ones likewise (default: up to 100,000 images).
+    Attributes:
+        manifests: The tables, relative to the folder (default: they are searched for).
+        file_column, label_column, split_column: Their columns (default: by the usual names).
+        missing_labels: The labels that mean "no label".
+        heldout_fraction: Hold out this much of each class of the training split (default: 0.1, if no other has labels).
+        group_column: Images with the same value in it, such as a patient, are all held out or all trained on.
+        find_copies: Read all files, and treat identical ones likewise (default: up to 100,000 images).
     """
 
     manifests: list[str] | None = None

@@ -1,4 +1,4 @@
-"""The data_options of the image tasks."""
+"""Parse and check the data_options of the image tasks."""
 
 from __future__ import annotations
 
@@ -23,24 +23,25 @@ def data_set_of(recipe: Recipe) -> DataSet:
 class DataOptions(LayoutOptions):
     """A recipe's data_options, besides those of the base class.
 
-    augment: random crops and flips.
-    min_crop: the smallest share of an image's area that a random crop has, for images read from disk.
-    flips: whether augmentation mirrors half of the images (default: yes, except for tasks mnist-images and idx).
-    label_smoothing: that of the training loss. The held-out loss has none.
-    subset: train on at most N samples: the first of each class, equally many as far as possible.
-    heldout_subset: the same for evaluation.
-    interim_samples: evaluations during training use at most N held-out images (null: all). The final one uses all.
-    workers: processes that decode images ahead of time, for images read from disk (default: by cores and memory).
-    image_size: pixels per side. Any size for tasks imagenet and folder; for others a divisor of the original size, to
-        which the images are average-pooled, or for pretrained weights any larger size. Up to 64 pixels, names such as
-        resnet18 mean this project's networks for small images, which compute much more for each pixel than
-        torchvision's of the same names.
-    pretrained_size: without image_size, use the size at which the model's pretrained weights were trained.
-    in_memory: decode the images of tasks imagenet and folder once and keep them in memory. They are then resized and
-        cropped to image_size, and flips are their only augmentation.
-    pixel_range: the levels of black and white in gray images of more than 8 bits (default: the narrowest common range
-        that holds the pixels of a few of them).
-    channels_last: pass images to the network in this memory layout, which may make convolutions faster.
+    Attributes:
+        augment: Random crops and flips.
+        min_crop: The smallest share of an image's area that a random crop has, for images read from disk.
+        flips: Whether augmentation mirrors half of the images (default: yes, except for tasks mnist-images and idx).
+        label_smoothing: That of the training loss. The held-out loss has none.
+        subset: Train on at most N samples: the first of each class, equally many as far as possible.
+        heldout_subset: The same for evaluation.
+        interim_samples: Evaluations during training use at most N held-out images (null: all). The final one uses all.
+        workers: Processes that decode images ahead of time, for images read from disk (default: by cores and memory).
+        image_size: Pixels per side. Any size for tasks imagenet and folder; for others a divisor of the original size,
+            to which the images are average-pooled, or for pretrained weights any larger size. Up to 64 pixels, names
+            such as resnet18 mean this project's networks for small images, which compute much more for each pixel than
+            torchvision's of the same names.
+        pretrained_size: Without image_size, use the size at which the model's pretrained weights were trained.
+        in_memory: Decode the images of tasks imagenet and folder once and keep them in memory. They are then resized
+            and cropped to image_size, and flips are their only augmentation.
+        pixel_range: The levels of black and white in gray images of more than 8 bits (default: the narrowest common
+            range that holds the pixels of a few of them).
+        channels_last: Pass images to the network in this memory layout, which may make convolutions faster.
     """
 
     augment: bool = True
@@ -65,7 +66,8 @@ class DataOptions(LayoutOptions):
         data_set = data_set_of(recipe)
         any_size = data_set.any_size
         size = data_set.size
-        if not any_size and (unused := sorted(options.model_fields_set & LayoutOptions.model_fields.keys())):
+        unused = sorted(options.model_fields_set & LayoutOptions.model_fields.keys())
+        if not any_size and unused:
             raise RecipeError(f"data_options: task {recipe.task} has no {unused[0]}: its layout is fixed")
         if not any_size and options.in_memory:
             raise RecipeError(f"data_options: task {recipe.task} has no in_memory: its images are always in memory")

@@ -1,4 +1,4 @@
-"""The image data sets, and how each is found in --data-dir. docs/data.md shows their layouts."""
+"""Describe the image data sets, and find each in --data-dir. docs/data.md shows their layouts."""
 
 import hashlib
 import pickle
@@ -29,9 +29,12 @@ Color = tuple[float, ...]  # one number for each channel
 class DataSetFiles(NamedTuple):
     """A data set on this machine.
 
-    title: its name for the result; train, heldout: the files of the two parts; remarks: lines to show the user before
-    training; classes: their names, if they are known and the parts are no `ImageFiles`; root: the folder that was
-    searched, if they are.
+    Attributes:
+        title: Its name for the result.
+        train, heldout: The files of the two parts.
+        remarks: Lines to show the user before training.
+        classes: Their names, if they are known and the parts are no `ImageFiles`.
+        root: The folder that was searched, if they are.
     """
 
     title: str
@@ -46,9 +49,12 @@ class DataSetFiles(NamedTuple):
 class DataSet:
     """The properties of a data set that are known before its files are found.
 
-    samples, classes: of its synthetic form; size: pixels per side, unless data_options.image_size sets another; mean,
-    std: of pixels in [0, 1]; find: returns the files, given --data-dir, whether a download is allowed and the
-    `Search`, and raises DataError if they are missing.
+    Attributes:
+        samples, classes: Those of its synthetic form.
+        size: Pixels per side, unless data_options.image_size sets another.
+        mean, std: Those of pixels in [0, 1].
+        find: Returns the files, given --data-dir, whether a download is allowed and the `Search`. Raises DataError if
+            they are missing.
     """
 
     title: str
@@ -115,7 +121,8 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool, search: Search) -> Data
         if not any(folder.glob("*_batch*")):
             continue
         parts = cifar_batches()
-        if missing := [name for md5 in parts for name in md5 if not (folder / name).is_file()]:
+        missing = [name for md5 in parts for name in md5 if not (folder / name).is_file()]
+        if missing:
             raise DataError(f"CIFAR-10 in {folder} is incomplete: {', '.join(missing)} missing; {CIFAR_HELP}")
         train, heldout = (
             Source(fingerprint(folder / name for name in md5), partial(_read_cifar, folder, md5)) for md5 in parts
@@ -179,7 +186,8 @@ def find_idx(data_dir: Path | None, may_fetch: bool, search: Search) -> DataSetF
 def _idx_files(data_dir: Path, title: str, help_line: str, *places: str) -> dict[str, list[Path]]:
     """Return the files of both parts, from one of `places`, raw/ or `data_dir`. Raises DataError for a missing one."""
     folder = next((root for root in _roots(data_dir, *places, "raw") if any(root.glob("t*-ubyte*"))), data_dir)
-    if missing := [name for names in idx.PARTS.values() for name in names if not idx.find(folder, name)]:
+    missing = [name for names in idx.PARTS.values() for name in names if not idx.find(folder, name)]
+    if missing:
         raise DataError(f"--data-dir {data_dir} does not hold {title}: no {missing[0]}; {help_line}")
     return {part: [idx.find(folder, name)[0] for name in names] for part, names in idx.PARTS.items()}
 

@@ -26,8 +26,9 @@ MAX_THREADS = 8  # that decode images. Pillow releases the GIL for most of the w
 def to_decode(images: ImageFiles, size: int, cut: bool, draft_side: int | None = None) -> Source:
     """Return image files, to be decoded into memory as `size` x `size` pixels.
 
-    cut: resize the shorter side to `size` and crop the center; without it, images of any other size are an error.
-    draft_side: as in `Preprocessing`.
+    Args:
+        cut: Resize the shorter side to `size` and crop the center. Without it, images of any other size are an error.
+        draft_side: As in `Preprocessing`.
     """
     center = CenterCrop(size, size, images.ranges, draft_side) if cut else None
     state = images.state(), zlib.crc32(images.labels.tobytes()), size, images.ranges, center

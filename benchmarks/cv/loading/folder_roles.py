@@ -70,7 +70,11 @@ def _lacks_its_images(folder: Path) -> bool:
 def complete_classes(parent: Path, listing: Listing, without: Sequence[Path], known: Sequence[str]) -> dict[str, int]:
     """Return the number of images in each class folder, or nothing if the folders alone do not label the images.
 
-    without: folders that are no classes. known: the classes of a run, if these images are to be scored.
+    Args:
+        parent: The folder of the class folders.
+        listing: The images of the data set.
+        without: Folders that are no classes.
+        known: The classes of a run, if these images are to be scored.
     """
     found = listing.sizes(parent)
     loose = found.pop("", 0)
@@ -78,7 +82,10 @@ def complete_classes(parent: Path, listing: Listing, without: Sequence[Path], kn
     if known:
         return sizes if sizes.keys() & known and loose < sum(sizes.values()) else {}
     stored = sum(size for name, size in sizes.items() if IMAGES.fullmatch(name) or NUMBERED.fullmatch(name))
-    return sizes if len(sizes) > 1 and 2 * (loose + stored) < sum(sizes.values()) and not _has_masks([*sizes]) else {}
+    are_most_in_classes = 2 * (loose + stored) < sum(sizes.values())
+    if len(sizes) > 1 and are_most_in_classes and not _has_masks(list(sizes)):
+        return sizes
+    return {}
 
 
 def _has_masks(names: Sequence[str]) -> bool:

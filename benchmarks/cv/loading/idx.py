@@ -1,4 +1,4 @@
-"""IDX files, in which MNIST and data sets like it keep images of 28 x 28 pixels in ten classes."""
+"""Read IDX files, in which MNIST and data sets like it keep images of 28 x 28 pixels in ten classes."""
 
 import gzip
 import struct

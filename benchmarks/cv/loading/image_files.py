@@ -1,4 +1,4 @@
-"""The labelled image files of one split, whatever their layout."""
+"""Hold the labelled image files of one split, whatever their layout, and recognize them by their contents."""
 
 from __future__ import annotations
 
@@ -35,14 +35,20 @@ COMPRESSED = (b"\xff\xd8", b"\x89PNG")  # how JPEG and PNG begin. Any change to 
 class ImageFiles:
     """N image files and their classes.
 
-    classes: their names; files: paths, absolute or relative to `root`, [N]; labels: int64 [N], indices into `classes`;
-    source: where the labels come from, and remarks: what was left out, both for the user; ranges: the black and white
-    levels of deep images (see `pixels`); digests: uint64 [N], of the files' contents; groups: uint64 [N], the same for
-    images that belong together, or 0 (both are empty if unknown); split: its name; tables: the manifests of the whole
-    data set.
-
     The paths are bytes in one array. A list of ImageNet's million names would take ten times the memory in every
     learner, and ten times as long to send to every worker.
+
+    Attributes:
+        classes: Their names.
+        files: Paths [N], absolute or relative to `root`.
+        labels: Int64 [N], indices into `classes`.
+        source: Where the labels come from, for the user.
+        remarks: What was left out, for the user.
+        ranges: The black and white levels of deep images (see `pixels`).
+        digests: Uint64 [N], of the files' contents. Empty if unknown.
+        groups: Uint64 [N], the same for images that belong together, or 0. Empty if unknown.
+        split: Its name.
+        tables: The manifests of the whole data set.
     """
 
     root: Path
@@ -106,7 +112,8 @@ class ImageFiles:
     def numbered_by(self, classes: Sequence[str]) -> ImageFiles:
         """Return the images with labels that index `classes`, sorted by label. Raises DataError for another class."""
         numbers = {name: number for number, name in enumerate(classes)}
-        if unknown := [self.classes[label] for label in np.unique(self.labels) if self.classes[label] not in numbers]:
+        unknown = [self.classes[label] for label in np.unique(self.labels) if self.classes[label] not in numbers]
+        if unknown:
             known = abridged(classes)
             raise DataError(f"{self.source} has images of {abridged(unknown)}, but the training set only of {known}")
         labels = np.array([numbers.get(name, -1) for name in self.classes], np.int64)[self.labels]
@@ -114,7 +121,8 @@ class ImageFiles:
 
     def __getstate__(self) -> dict[str, Any]:
         """Send workers the path of an array that is mapped from the cache, so that they share it too."""
-        return vars(self) | {key: path for key in ARRAYS if (path := getattr(getattr(self, key), "filename", None))}
+        paths = {key: getattr(getattr(self, key), "filename", None) for key in ARRAYS}
+        return vars(self) | {key: path for key, path in paths.items() if path}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         mapped = {key: np.load(state[key], mmap_mode="r") for key in ARRAYS if isinstance(state[key], Path)}
@@ -130,7 +138,8 @@ def file_digest(path: Path | bytes) -> int:
     """Return a digest of a file's size and of some blocks, as reading all photos would take as long as an epoch."""
     try:
         with open(path, "rb", buffering=0) as file:
-            size, first = os.fstat(file.fileno()).st_size, file.read(BLOCK)
+            size = os.fstat(file.fileno()).st_size
+            first = file.read(BLOCK)
             more = min(size // BLOCK, 1 if first.startswith(COMPRESSED) else BLOCKS - 1)
             others = [os.pread(file.fileno(), BLOCK, (size - BLOCK) * (k + 1) // more) for k in range(more)]
     except OSError:  # `read` reports the reason

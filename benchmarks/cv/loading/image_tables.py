@@ -1,4 +1,4 @@
-"""Images whose labels are in manifests."""
+"""Turn the rows of manifests into labelled images, and cache these lists."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""The interface of a set of labelled images, in memory or on disk, that returns batches."""
+"""Define how batches are requested from a set of labelled images, in memory or on disk."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
@@ -9,9 +9,12 @@ from torch import Tensor
 
 
 class BatchRequest(NamedTuple):
-    """One batch. samples: the numbers of its images; seed: of the augmentation (None: evaluation, no augmentation).
+    """The request for one batch.
 
-    full: replace each image that cannot be decoded by another one; otherwise the batch is smaller.
+    Attributes:
+        samples: The numbers of its images.
+        seed: That of the augmentation, or None for an evaluation, which has none.
+        full: Replace each image that cannot be decoded by another one. Otherwise the batch is smaller.
     """
 
     samples: np.ndarray  # int64 [B]
@@ -20,7 +23,12 @@ class BatchRequest(NamedTuple):
 
 
 class Images(ABC):
-    """N labelled images. labels: int64 [N], the classes 0 to K-1. augmentation: its `str` describes it to the user."""
+    """N labelled images.
+
+    Attributes:
+        labels: Int64 [N], the classes 0 to K-1.
+        augmentation: Its `str` describes it to the user.
+    """
 
     labels: np.ndarray
     augmentation: object

@@ -1,4 +1,4 @@
-"""Small data sets that are decoded once, with one copy in memory for all learners of a node.
+"""Decode small data sets once, and keep one copy in memory for all learners of a node.
 
 The decoded images are a file in the cache folder, which every learner maps into memory. The learners share its pages in
 the operating system's page cache, where they may stay from one run to the next.
@@ -26,7 +26,13 @@ FORMAT = 3  # of the cached files: increase it when `read` returns something els
 
 
 class Decoded(NamedTuple):
-    """pixels: uint8 [N, C, H, W]; labels: int64 [N]; left_out: an error line for each image that cannot be decoded."""
+    """N decoded images.
+
+    Attributes:
+        pixels: Uint8 [N, C, H, W].
+        labels: Int64 [N].
+        left_out: An error line for each image that cannot be decoded.
+    """
 
     pixels: np.ndarray
     labels: np.ndarray

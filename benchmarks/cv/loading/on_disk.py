@@ -1,4 +1,4 @@
-"""Data sets that do not fit in memory: images are decoded when they are needed, optionally by worker processes.
+"""Decode images when they are needed, optionally in worker processes, for data sets that do not fit in memory.
 
 A damaged file does not end a run. It is named in the log, and another image takes its place.
 """
@@ -30,7 +30,7 @@ ATTEMPTS = 100  # to find a substitute for a damaged image
 
 
 class DecodedBatch(NamedTuple):
-    """A batch. warnings: lines for the user, such as one for each image that could not be decoded."""
+    """A batch, with warnings for the user, such as one for each image that could not be decoded."""
 
     pixels: Tensor
     labels: Tensor
@@ -86,8 +86,10 @@ class Decoder(Dataset):
 class OnDiskImages(Images):
     """The `views` of image files, decoded ahead of time by `workers` processes.
 
-    With 0 workers the learner decodes them itself, when they are needed. ahead: batches that each worker prefetches.
-    pin: put batches into pinned memory, from which copies to a GPU overlap computation.
+    Args:
+        workers: With 0 the learner decodes the images itself, when they are needed.
+        ahead: The batches that each worker prefetches.
+        pin: Put batches into pinned memory, from which copies to a GPU overlap computation.
     """
 
     def __init__(self, files: ImageFiles, views: Views, workers: int, ahead: int = 2, pin: bool = False) -> None:

@@ -80,7 +80,8 @@ def read_image(path: Path, ranges: Ranges = USUAL, draft_side: int | None = None
 def decoded(image: Image.Image, ranges: Ranges, draft_side: int | None) -> Image.Image:
     """Return an `opened` image upright and in RGB.
 
-    draft_side: decode a JPEG at 1/2, 1/4 or 1/8 of its size, which is faster, if both sides keep this many pixels.
+    Args:
+        draft_side: Decode a JPEG at 1/2, 1/4 or 1/8 of its size, which is faster, if both sides keep this many pixels.
     """
     if draft_side:
         image.draft(None, (draft_side, draft_side))

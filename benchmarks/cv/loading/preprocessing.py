@@ -1,4 +1,4 @@
-"""How an image becomes a network's input outside training: in an evaluation, in `predict`, and in an export."""
+"""Turn an image into a network's input outside training: in an evaluation, in `predict`, and in an export."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The view of an image file that a network gets: a random crop in training, and the center otherwise."""
+"""Make the view of an image file that a network gets: a random crop in training, and the center otherwise."""
 
 import io
 import math
@@ -23,7 +23,9 @@ JPEG_QUALITY = 92
 class Views:
     """Makes views uint8 [3, size, size] with torchvision's transforms. A damaged file raises DataError.
 
-    min_crop: the smallest share of the area that a random crop has. flips: mirror half of these crops.
+    Args:
+        min_crop: The smallest share of the area that a random crop has.
+        flips: Mirror half of these crops.
     """
 
     def __init__(self, center: CenterCrop, min_crop: float = MIN_CROP, flips: bool = True) -> None:
@@ -88,12 +90,15 @@ class ReducedViews(Views):
         """Return an image file of about the needed area. It is lossless if the original is."""
         shorter_side = math.ceil(min(image.size) * math.sqrt(self._needed_area / math.prod(image.size)))
         rgb = pixels.decoded(image, self.ranges, shorter_side)
-        if (factor := min(rgb.size) // shorter_side) > 1:
+        factor = min(rgb.size) // shorter_side
+        if factor > 1:
             rgb = rgb.reduce(factor)
-        if (scale := shorter_side / min(rgb.size)) < 0.85:  # resizing by less would blur, and save little
+        scale = shorter_side / min(rgb.size)
+        if scale < 0.85:  # resizing by less would blur, and save little
             resized = _resized(rgb, round(scale * rgb.height), round(scale * rgb.width), "bicubic")
             rgb = v2.functional.to_pil_image(resized)
-        rgb.info, file = {}, io.BytesIO()
+        rgb.info = {}
+        file = io.BytesIO()
         rgb.save(file, "JPEG" if image.format in LOSSY_FORMATS else "PPM", quality=JPEG_QUALITY)
         return file.getvalue()
 
