@@ -354,6 +354,10 @@ def _checked(
     if not kept:
         return None
     remarks = [_left_out(some, why) for why, some in left_out.items()]
+    results = [path for path in kept if reader and rules.takes_anything and _is_result(path, rules)]
+    if results:
+        advice = "if the run did not begin with them, move them away"
+        remarks.append(f"warning: the run's release also reads what predict wrote ({abridged(results)}): {advice}")
     return Text(tuple(map(_resolve_link, kept)), reader, (*remarks, *missing_shards(kept)))
 
 
