@@ -43,17 +43,15 @@ def data_folders(parent: Path, listing: Listing, drops_results: bool) -> list[Pa
             return [path for path in folders if not sizes[path]]
         return [path for path in folders if factor * sizes[path] < min(others.values())]
 
-    if drops_results:
+    if drops_results or _are_splits(list(others)):
         dropped = of_tools + results + smaller(notes, 2)
-    elif _are_splits(list(others)):
-        dropped = of_tools + results + notes
     else:
         dropped = of_tools + smaller(results + notes, FAR_SMALLER)
     return [path for path in sizes if path not in dropped and (sizes[path] or _lacks_its_images(path))]
 
 
 def _are_splits(folders: list[Path]) -> bool:
-    """Return whether these are splits, or the one folder around them. Nothing beside them is a class."""
+    """Return whether these are splits, or the one folder around them. Results beside them are no class."""
     if split_folders(folders):
         return True
     return len(folders) == 1 and _are_splits(subfolders(folders[0]))

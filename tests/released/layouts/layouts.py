@@ -235,6 +235,12 @@ def a_class_with_the_name_of_results(f):
 
 
 @layout("images")
+def a_class_named_train_beside_one_like_notes(f):
+    for label in ("train", f.pick("plots", "notes")):
+        f.train += f.labelled(f.images(label, 12), [label])
+
+
+@layout("images")
 def a_far_smaller_folder_of_results(f):
     f.train = f.class_folders(least=20)
     f.warns_of = [f.pick("outputs", "results", "reports", "plots")]
