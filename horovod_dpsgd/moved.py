@@ -85,9 +85,9 @@ MOVES = {
         "arguments=shared_options loops measure models output steps"
     ),
     ("benchmarks.common", "benchmarks.common.loading"): (
-        "columns data_record delimited labels listing manifests splits tables unpacking "
-        "litter=ignored_files strays=side_files"
+        "columns delimited labels listing manifests splits tables unpacking litter=ignored_files strays=side_files"
     ),
+    ("benchmarks.common", "horovod_dpsgd.training.storage"): "data_record",
     ("benchmarks.cv", "benchmarks.cv.loading"): (
         "augment class_folders data_folder data_options datasets decoding folder_roles holding_out idx image_files "
         "image_tables images in_memory layouts on_disk photo_cache pixels preprocessing recorded views"

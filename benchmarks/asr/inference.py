@@ -26,7 +26,6 @@ from benchmarks.asr.speech_task import Dimensions, SpeechTask, own_network
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
 from benchmarks.asr.tasks import TASKS
 from benchmarks.common import inputs
-from benchmarks.common.loading.data_record import count_among
 from benchmarks.common.loading.tables import as_text
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
@@ -35,6 +34,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.training.startup.task_checks import warn_once
 from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage.data_record import count_among
 
 
 class SpeechModel(TrainedModel):

@@ -17,12 +17,12 @@ from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.phones import PHONE_STATES
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets, merge_counts
 from benchmarks.common import interim
-from benchmarks.common.loading.data_record import DataRecord, Part
 from benchmarks.common.options import Options, parse
 from benchmarks.common.own_network import OwnNetwork
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
+from horovod_dpsgd.training.storage.data_record import DataRecord, Part
 
 EVALUATION_LOGITS = {"cpu": 2**23, "cuda": 2**27}  # in a held-out batch: 32 MB, 512 MB
 SYNTHETIC_INPUT = 120  # unless the recipe sets model_options.input

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from benchmarks.common.loading import splits
-from benchmarks.common.loading.data_record import DataRecord
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import bar, say
@@ -21,6 +20,7 @@ from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.evaluation import Advance, evaluate_together
 from horovod_dpsgd.training.startup.cli import TaskFactory, make_task
 from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, saved_model
+from horovod_dpsgd.training.storage.data_record import DataRecord
 from horovod_dpsgd.training.storage.saved_model import SavedModel
 
 
@@ -100,6 +100,25 @@ class TrainedModel:
     @cached_property
     def record(self) -> DataRecord | None:
         return DataRecord.load(self.run)
+
+    def evaluate_heldout(self, data_dir: Path | None, learners: Learners) -> Evaluation:
+        """Score the model on what the run has held out, which is now in `data_dir`. Collective."""
+        return self.evaluate_task(self.task_of_training(data_dir, learners), learners)
+
+    def evaluate_named(self, data_dir: Path, learners: Learners) -> Evaluation:
+        """Score the model on the data that the user has named, without a split. Collective."""
+        if self.is_own_place(data_dir):
+            return self.evaluate_heldout(self.recipe.data_dir, learners)
+        # If the run's data have no split of their own, all of a copy would be scored, the training samples too
+        task = self.task_if_moved(data_dir, learners)
+        if task:
+            return self.evaluate_task(task, learners)
+        return self.evaluate_split(data_dir, None, learners)
+
+    def is_own_place(self, data_dir: Path) -> bool:
+        """Return whether the run has read its data from `data_dir`."""
+        stored = self.recipe.data_dir
+        return stored is not None and data_dir.resolve() == stored.resolve()
 
     def task_of_training(self, data_dir: Path | None, learners: Learners) -> Task:
         """Return the run's task. Raises DataError for other data, which may give other tokens or states. Collective."""

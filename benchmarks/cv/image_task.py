@@ -16,7 +16,6 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import interim
-from benchmarks.common.loading.data_record import DataRecord, count_among
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.common.wording import abridged
 from benchmarks.common.workers import default_workers, tightest_limit
@@ -37,24 +36,24 @@ from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.seeds import seed_for
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.system.processes import environment_size
-from horovod_dpsgd.training import Batch, Recipe, Score, Task
+from horovod_dpsgd.training import Batch, Recipe, Score
+from horovod_dpsgd.training.recorded_task import RecordedTask
 from horovod_dpsgd.training.startup.task_checks import check_classes
+from horovod_dpsgd.training.storage import earlier_runs
+from horovod_dpsgd.training.storage.data_changes import FEW_SAMPLES, FEW_SHARE
+from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples, count_among
 from horovod_dpsgd.training.storage.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS, saved_classes
 
 log = logging.getLogger(__name__)
 
 EVALUATION_PIXELS = {"cpu": 2**19, "cuda": 2**23}  # in a held-out batch: 512 images of CIFAR, or 167 of ImageNet
 
-# A run can be resumed if its training set has changed by at most this many images, or by at most this share of them.
-MAX_CHANGED_IMAGES = 10
-MAX_CHANGED_SHARE = 0.05
-
 TOP5_CLASSES = 100  # the top-5 error is reported from this many classes on; with fewer it is uninformative
 
 SYNTHETIC_HELDOUT = 1_000  # images: few, because synthetic data serve to measure the speed of training
 
 
-class ImageTask(Task):
+class ImageTask(RecordedTask):
     """Classify the images of the data set that a recipe names.
 
     A batch holds images [B, C, H, W] and labels [B]. Images are uint8, so that few bytes are copied to the device, and
@@ -81,7 +80,8 @@ class ImageTask(Task):
     heldout_files: ImageFiles | None = None
     _loading: Sequence[str] = ()  # lines for the user about how images on disk are read
     _class_checksums: Sequence[int | None] = ()
-    _unrecorded: DataSetFiles | None = None  # the files that were found, if the run has no data record yet
+    _files: DataSetFiles | None = None
+    _earlier: TrainedSamples | None = None  # what the weights of `init_from` were trained on
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
@@ -153,7 +153,7 @@ class ImageTask(Task):
         for name, images, part in (("train", self.train, files.train), ("held out", self.heldout, files.heldout)):
             source = part.source if isinstance(part, ImageFiles) else files.title
             log.info("%s: %s images from %s", name, f"{len(images):,}", source)
-        if not self._unrecorded:
+        if self.record:
             log.info("the run keeps the images and labels that it began with; --init-from starts one on newer data")
         log.info("%d classes: %s", self.classes, abridged(self.class_names or range(self.classes), 10))
         for line in self._loading:
@@ -180,11 +180,13 @@ class ImageTask(Task):
 
     def _load_files(self, data_set: DataSet, may_fetch: bool) -> None:
         """Find the data set and open it. A resumed run gets the images of its data record."""
-        record = DataRecord.load(self.recipe.stored_run)
-        search = recorded.Search(self.options, self.recipe.legacy, record, self.recipe.stored_run)
-        files = data_set.find(self.recipe.data_dir, may_fetch, search)
-        if not record:
-            self._unrecorded = files
+        recipe = self.recipe
+        self.record = recipe.data_record()
+        if not self.record:
+            self._earlier = earlier_runs.trained_before(recipe)
+        search = recorded.Search(self.options, recipe.legacy, self.record, recipe.stored_run, self._earlier)
+        files = data_set.find(recipe.data_dir, may_fetch, search)
+        self._files = files
         remarks = self._open_splits(files, data_set)
         if may_fetch:
             self._log_what_was_found(files, remarks)
@@ -202,6 +204,8 @@ class ImageTask(Task):
         remarks = list(files.remarks)
         if isinstance(files.train, ImageFiles) and isinstance(files.heldout, ImageFiles):
             self.heldout_files = files.heldout
+            if files.train.is_replaced or files.heldout.is_replaced:
+                self.resume_problem = f"many images in {files.root} have been replaced since the run began"
             copies = count_among(files.heldout.digests, files.train.digests)
             if copies:
                 remarks.append(f"warning: {copies:,} held-out images are copies of training images")
@@ -271,15 +275,16 @@ class ImageTask(Task):
             return data_set.augmentation
         return replace(data_set.augmentation, flips=self.options.flips)
 
-    def save_data_record(self, folder: Path) -> None:
-        found = self._unrecorded
-        if found and isinstance(found.train, ImageFiles) and self.heldout_files:
-            recorded.make_record(found.root, found.train, self.heldout_files).save(folder)
+    def samples_in_use(self) -> DataRecord | None:
+        files = self._files
+        if not (files and isinstance(files.train, ImageFiles) and isinstance(files.heldout, ImageFiles)):
+            return None
+        return recorded.make_record(files.root, files.train, files.heldout)._replace(earlier=self._earlier)
 
     def continues(self, data: dict[str, float]) -> bool:
         """Return whether a run on `data` may be resumed. A few images may have been added, or removed as damaged."""
         changed = abs(data["samples"] - self.samples)
-        allowed = max(MAX_CHANGED_IMAGES, MAX_CHANGED_SHARE * data["samples"])
+        allowed = max(FEW_SAMPLES, FEW_SHARE * data["samples"])
         return super().continues(data | {"samples": self.samples}) and changed <= allowed
 
     # ---- model ----

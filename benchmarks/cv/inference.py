@@ -10,20 +10,21 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
 from benchmarks.common import classification, inputs
 from benchmarks.common.loading import splits
-from benchmarks.common.loading.data_record import count_among
-from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, describe_part
+from benchmarks.common.recorded_classifier import Found, RecordedClassifier
+from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
 from benchmarks.cv import models
 from benchmarks.cv.image_task import EVALUATION_PIXELS, saved_checksums
 from benchmarks.cv.loading import layouts, preprocessing, recorded
 from benchmarks.cv.loading.data_options import data_set_of
 from benchmarks.cv.loading.datasets import DATA_SETS
 from benchmarks.cv.loading.decoding import decoded_ahead
-from benchmarks.cv.loading.image_files import SUFFIXES, ImageFiles
+from benchmarks.cv.loading.image_files import SUFFIXES, ImageFiles, joined
 from benchmarks.cv.loading.image_tables import COLUMNS
 from benchmarks.cv.loading.layouts import LayoutOptions
 from benchmarks.cv.loading.pixels import Range, Ranges
@@ -34,6 +35,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Task
 from horovod_dpsgd.training.storage import model_folder, run_folder, saved_model
+from horovod_dpsgd.training.storage.data_record import DataRecord, are_complete, count_among
 from horovod_dpsgd.training.task import to_device
 
 Tag = TypeVar("Tag")
@@ -41,7 +43,7 @@ PACKED = ("*-ubyte*", "*_batch")  # the files of MNIST and CIFAR-10
 STORED_RANGE = re.compile(r"(integers|floats)=Range\(black=([^,]+), white=([^)]+)\)")
 
 
-class ImageClassifier(TrainedModel):
+class ImageClassifier(RecordedClassifier):
     options = ("top",)
 
     def evaluate_task(self, task: Any, learners: Learners, part: str = "heldout") -> Evaluation:
@@ -55,7 +57,7 @@ class ImageClassifier(TrainedModel):
             return evaluation._replace(trained_on=samples)
         if self.record and task.heldout_files:
             data = f"{evaluation.data}, as the run has recorded it: {self.record.heldout.source}"
-            copies = count_among(task.heldout_files.digests[task.evaluated], self.record.train.digests)
+            copies = count_among(task.heldout_files.digests[task.evaluated], self.trained.digests)
             return evaluation._replace(data=data, trained_on=copies)
         return evaluation
 
@@ -68,26 +70,52 @@ class ImageClassifier(TrainedModel):
         return task
 
     def may_have_moved_to(self, data_dir: Path) -> bool:
+        """Without a record, the first image of each class tells a copy of the run's data."""
         is_likely = super().may_have_moved_to(data_dir)
-        stored = self.recipe.data_dir
-        if not stored or (data_dir.is_file() and data_dir.name != stored.name):
+        if not self.recipe.data_dir or self._is_other_table(data_dir):
             return False
-        if self._has_fixed_layout or (is_likely and not self.record):
+        if self._has_fixed_layout or is_likely:
             return is_likely
-        if self.record and self.record.heldout.split != "train" and not is_likely:
-            return False  # a copy has a held-out split of its own
-        search = recorded.Search(self._layout_options(), self.recipe.legacy, self.record, self.run)
         try:
-            _, train, heldout, *_ = data_set_of(self.recipe).find(data_dir, False, search)
+            train, _ = self._find(data_dir, self._search())
         except DataError:  # other data need no training split
             return False
-        assert isinstance(train, ImageFiles) and isinstance(heldout, ImageFiles)
-        if self.record:
-            return recorded.is_copy(self.record, train, heldout)
         return train.checksums() == saved_checksums(self.files)
 
-    def was_trained_on(self, task: Task) -> bool:
-        return bool(self.record) or super().was_trained_on(task)
+    def find_as_recorded(self, data: Path, record: DataRecord) -> DataRecord:
+        # The images that are in place are known by their names, and the task has reported the others
+        search = self._search(find_copies=False).like(record, recorded.folder_of(data))
+        train, heldout = self._find(data, search)
+        return recorded.make_record(train.root, train, heldout)
+
+    def find_version(self, data: Path, record: DataRecord) -> Found | None:
+        has_other_name = not super().may_have_moved_to(data) and not self.is_own_place(data)
+        if self._is_other_table(data) or (has_other_name and not record.has_own_split):
+            return None  # a version of these data has a held-out split too, which `evaluate_split` finds
+        train, heldout = self._find(data, self._search()._replace(earlier=record.earlier))
+        if are_complete(record.train.digests) and not are_complete(train.digests):
+            train = train.with_digests()
+            heldout = heldout.with_digests()
+        images = joined(train, heldout)
+
+        def evaluate(scored: np.ndarray, description: str, learners: Learners) -> Evaluation:
+            files = replace(images.select(scored), source=description)
+            return self._evaluate_files(files.numbered_by(self._classes), learners)
+
+        return Found(recorded.make_record(train.root, train, heldout), images.groups, evaluate)
+
+    def _is_other_table(self, data: Path) -> bool:
+        stored = self.recipe.data_dir
+        return data.is_file() and not (stored and stored.name == data.name)
+
+    def _search(self, **changes: object) -> recorded.Search:
+        return recorded.Search(self._layout_options(**changes), self.recipe.legacy, run=self.run)
+
+    def _find(self, data: Path, search: recorded.Search) -> tuple[ImageFiles, ImageFiles]:
+        """Return the training images and the held-out ones, both relative to the folder of the data set."""
+        files = data_set_of(self.recipe).find(data, False, search)
+        assert isinstance(files.train, ImageFiles) and isinstance(files.heldout, ImageFiles)
+        return files.train.relative_to(files.root), files.heldout.relative_to(files.root)
 
     def evaluate_split(self, data_dir: Path | None, name: str | None, learners: Learners) -> Evaluation:
         data = data_dir or self.recipe.data_dir
@@ -108,18 +136,22 @@ class ImageClassifier(TrainedModel):
         files = self._read_split(data, name, is_own=not data_dir)
         for line in files.remarks if learners.rank == 0 else ():
             say(line)
+        evaluation = self._evaluate_files(files, learners)
+        if data_dir and not self.record and learners.rank == 0:
+            say("the run has no record of its training images, so some of them may be among these")
+        return evaluation
+
+    def _evaluate_files(self, files: ImageFiles, learners: Learners) -> Evaluation:
         samples = len(files.labels)
         own = ((files.path(k), int(files.labels[k])) for k in range(learners.rank, samples, learners.size))
         classified = self._classify(own, lambda problem: say(f"warning: {problem}: it is left out"))
         batches = ((logits, torch.tensor(labels, device=logits.device)) for logits, labels in classified)
         data_name = f"{samples:,} images from {files.source}"
         evaluation = classification.evaluate(batches, self._classes, data_name, samples, learners)
-        record = self.record
-        if record:
-            return evaluation._replace(trained_on=learners.by_first(lambda: recorded.count_trained_on(record, files)))
-        if data_dir and learners.rank == 0:
-            say("the run has no record of its training images, so some of them may be among these")
-        return evaluation
+        if not self.record:
+            return evaluation
+        trained_on = learners.by_first(lambda: recorded.count_trained_on(self.trained, files))
+        return evaluation._replace(trained_on=trained_on)
 
     def _read_split(self, data: Path, name: str | None, is_own: bool) -> ImageFiles:
         """Read a split as it is now. The run's own have their labels from where the run had, if it had the split."""

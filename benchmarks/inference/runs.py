@@ -63,11 +63,10 @@ def evaluate(model: TrainedModel, data_dir: Path | None, split: str | None, lear
         raise DataError(f"--data-dir {data_dir} does not exist")
     if not data_dir and stored and not stored.exists() and not model.recipe.synthetic:
         raise DataError(f"the run's data were in {stored}, which does not exist: give their place with --data-dir")
-    if data_dir and stored and data_dir.resolve() == stored.resolve():
+    if data_dir and not split:
+        return model.evaluate_named(data_dir, learners)
+    if data_dir and model.is_own_place(data_dir):
         data_dir = None
-    if split == HELD_OUT or not (data_dir or split):
-        return model.evaluate_task(model.task_of_training(data_dir or stored, learners), learners)
-    # If the run's data have no split of their own, all of a copy would be scored, the training samples too
-    if data_dir and not split and (task := model.task_if_moved(data_dir, learners)):
-        return model.evaluate_task(task, learners)
+    if not split or split == HELD_OUT:
+        return model.evaluate_heldout(data_dir or stored, learners)
     return model.evaluate_split(data_dir, split, learners)

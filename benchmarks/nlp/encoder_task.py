@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import lora
-from benchmarks.common.loading.data_record import DataRecord
 from benchmarks.common.loading.labels import MISSING
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.nlp import exporting
@@ -63,7 +62,6 @@ class EncoderTask(Task):
     pretrained = True
     heldout_samples: int
     tokenizer: Any
-    heldout_has_changed = False  # whether a new run would hold out other samples
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
@@ -73,7 +71,6 @@ class EncoderTask(Task):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
         self.by_lines = recipe.data_version == 1  # whether running text is tokenized line by line
-        self.data_record = DataRecord.load(recipe.stored_run)
         self.say = say if may_fetch else lambda _line: None
 
         self.read(recipe.data_dir, may_fetch)

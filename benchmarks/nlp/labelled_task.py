@@ -8,26 +8,30 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import interim
-from benchmarks.common.loading.data_record import DataRecord, Part
 from benchmarks.common.loading.rules import Rules
 from benchmarks.common.wording import abridged
 from benchmarks.nlp import unigram
-from benchmarks.nlp.encoder_task import EncoderTask
+from benchmarks.nlp.encoder_task import DataOptions, EncoderTask
 from benchmarks.nlp.loading import labelled
 from benchmarks.nlp.loading.split_files import SplitFiles
 from benchmarks.nlp.models import hugging_face
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training import Batch
+from horovod_dpsgd.training import Batch, Recipe
+from horovod_dpsgd.training.recorded_task import RecordedTask
+from horovod_dpsgd.training.storage import earlier_runs
+from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
 
 MEASURED = 2_000  # texts, roughly, that are tokenized at the start to tell how many are too long
 
 
-class LabelledTask(EncoderTask):
+class LabelledTask(EncoderTask, RecordedTask):
     """Classify whole texts. A batch is tokenized when it is needed, and padded to its longest text.
 
     Classes keep their sizes, so guessing has the entropy of their frequencies as its loss. The held-out error is also
     reported by class, which shows a model that always predicts the largest class.
     """
+
+    _earlier: TrainedSamples | None = None  # what the weights of `init_from` were trained on
 
     def read(self, data_dir: Path, may_fetch: bool) -> None:
         options = self.options
@@ -61,15 +65,16 @@ class LabelledTask(EncoderTask):
 
     def _samples(self, data: Path) -> labelled.Parts:
         """Return the training texts, the held-out texts and the class names. A resumed run keeps those it recorded."""
-        options = self.options
-        record = self.data_record
-        rules = Rules.of(self.recipe.legacy)
-        columns = (options.text_column, options.label_column)
-        reader = labelled.Reader(columns, self.say, options.missing_labels, uses_schemas=not rules.takes_anything)
-        self.files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader, rules)
-        if record:
-            return self._recorded_samples(record, reader, data)
-        return labelled.load(self.files, reader, options.group_column)
+        self.record = self.recipe.data_record()
+        self.files, reader = find_files(data, self.recipe, self.options, self.record, self.say)
+        if self.record:
+            return self._recorded_samples(self.record, reader, data)
+        group_column = self.options.group_column
+        parts = labelled.load(self.files, reader, group_column)
+        self._earlier = earlier_runs.trained_before(self.recipe)
+        if self._earlier:
+            return labelled.without_trained(parts, self.files, reader, group_column, self._earlier)
+        return parts
 
     def _recorded_samples(self, record: DataRecord, reader: labelled.Reader, data: Path) -> labelled.Parts:
         """Return the samples that a resumed run began with, and tell the user how the files differ from them now."""
@@ -77,23 +82,22 @@ class LabelledTask(EncoderTask):
         train, heldout = labelled.as_recorded(record, found)
         if not train or not heldout:
             missing = "held-out" if train else "training"
-            raise DataError(f"{data} lacks the {missing} texts that the run began with")
+            advice = "restore them, or start a new run on the present data with --init-from"
+            raise DataError(f"{data} lacks the {missing} texts that the run began with: {advice}")
         lost = len(record.heldout.digests) - len(heldout)
         if lost:
             self.say(f"warning: {lost:,} of the run's held-out texts are no longer in {data}, and are left out")
         new = len(set(found).difference(train, heldout))
         if new:
             self.say(f"{new:,} texts or labels in {data} are newer than the run, which keeps those that it began with")
-        self.heldout_has_changed = bool(lost or new)
+        lost_training = len(record.train.digests) - len(train)
+        if lost_training:
+            self.resume_problem = f"{lost_training:,} of the run's training texts are missing in {data}, or were edited"
         return train, heldout, record.classes
 
-    def save_data_record(self, folder: Path) -> None:
-        if not self.data_record:
-            DataRecord(self.class_names, self._record_of("train"), self._record_of("heldout")).save(folder)
-
-    def _record_of(self, part: str) -> Part:
-        texts, labels = zip(*self.parts[part], strict=True)
-        return self.files.part(part, labelled.digests(texts), (self.index[label] for label in labels))
+    def samples_in_use(self) -> DataRecord:
+        parts = (self.parts["train"], self.parts["heldout"], self.class_names)
+        return labelled.make_record(parts, self.files)._replace(earlier=self._earlier)
 
     def largest_batch(self, samples: int) -> Batch:
         lengths = np.array([len(text) for text, _ in self.parts["train"]])
@@ -112,3 +116,14 @@ class LabelledTask(EncoderTask):
 
     def known_by(self) -> dict[str, float]:
         return {"samples": self.samples, "checksum": self.checksum}
+
+
+def find_files(
+    data: Path, recipe: Recipe, options: DataOptions, record: DataRecord | None, say: labelled.Say
+) -> tuple[SplitFiles, labelled.Reader]:
+    """Return the files of a record, or else those that the recipe finds in `data`, and how to read them."""
+    rules = Rules.of(recipe.legacy)
+    columns = (options.text_column, options.label_column)
+    reader = labelled.Reader(columns, say, options.missing_labels, uses_schemas=not rules.takes_anything)
+    files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader, rules)
+    return files, reader

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import interim
-from benchmarks.common.loading.data_record import DataRecord, digest
 from benchmarks.common.loading.rules import Rules
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.common.own_network import load_code
@@ -36,6 +35,7 @@ from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task
+from horovod_dpsgd.training.storage.data_record import DataRecord, digest
 
 EVALUATION_LOGITS = {"cpu": 2**24, "cuda": 2**28}  # in a held-out batch
 SYNTHETIC_VOCABULARY = 28_996  # if the recipe does not set data_options.vocabulary

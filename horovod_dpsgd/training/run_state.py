@@ -97,7 +97,8 @@ class RunState:
             raise RecipeError(f"{origin} is beyond the {total_steps} steps of this run")
         check_classes(classes, task)
         if data and not task.continues(data):
-            raise DataError(f"{origin} was trained on other data: {data}, and not {task.known_by()}")
+            problem = f"{origin} was trained on other data: {data}, and not {task.known_by()}"
+            raise DataError(f"{problem}. --init-from starts a new run on the present data")
 
     def state_dict(self) -> dict[str, Any]:
         """Return what a checkpoint holds beside the model and the optimizer."""

@@ -5,15 +5,18 @@ import subprocess
 import sys
 from functools import partial
 
+import numpy as np
 import pytest
 import torch
 from conftest import HUNG, REPOSITORY, environment, error_line, find_program, run, slow
+from support import images
 
 from benchmarks.paper.landscape.solutions import open_runs
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training.storage import run_folder, saved_model
+from horovod_dpsgd.training.storage.data_record import DataRecord
 
 pytestmark = pytest.mark.mpi
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
@@ -111,6 +114,28 @@ def test_every_disk_gets_the_whole_run_and_an_empty_one_resumes_from_the_other(l
     assert list(old.curve("heldout_loss")[0]) == [10, 20, 30] and new.heldout_loss == old.heldout_loss
     assert new.curve("heldout_loss")[1][0] == before[0].curve("heldout_loss")[1][0]
     torch.testing.assert_close(exported(loaded_python, old.folder), exported(loaded_python, new.folder))
+
+
+@pytest.mark.slow
+def test_an_empty_disk_takes_the_jobs_samples_although_its_copy_has_grown(loaded_python, tmp_path):
+    def add_images(levels):
+        for level in levels:
+            images.write(tmp_path / f"data/{level % 2}/{level}.png", np.full((8, 8), level, np.uint8))
+
+    def train(disks, steps):
+        words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
+        words += [f"--meet={free_address()}", TRAIN, "--resume=auto", f"--max-steps={steps}", "--recipe=imagenet"]
+        words += ["--set=task=folder", "--set=model=mlp", "--set=data_options={image_size: 8, workers: 0}"]
+        words += ["--batch-size=8", "--lr=0.01", "--warmup=0", f"--data-dir={tmp_path}/data"]
+        hosts = [subprocess.Popen([*words, "--output", tmp_path / disk], env=environment()) for disk in disks]
+        assert [host.wait(HUNG) for host in hosts] == [0, 0]
+
+    add_images(range(40))
+    train("ab", 4)
+    add_images(range(40, 100))
+    train("cb", 8)
+    assert len({DataRecord.load(tmp_path / disk).checksum() for disk in "abc"}) == 1
+    assert runs.load(tmp_path / "c").result["data_fingerprint"]["samples"] == 36
 
 
 def test_a_refused_host_leaves_no_recipe_behind(loaded_python, tmp_path):

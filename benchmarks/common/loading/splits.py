@@ -91,7 +91,11 @@ def held_out(names: Sequence[bytes], fraction: float = FRACTION) -> list[int]:
 
 
 def held_out_by_class(
-    names: np.ndarray, labels: np.ndarray, keys: Sequence[np.ndarray] = (), fraction: float = FRACTION
+    names: np.ndarray,
+    labels: np.ndarray,
+    keys: Sequence[np.ndarray] = (),
+    fraction: float = FRACTION,
+    excluded: np.ndarray | None = None,
 ) -> np.ndarray:
     """Return a mask of the samples to hold out: about that fraction of each class, and never a whole class.
 
@@ -101,6 +105,7 @@ def held_out_by_class(
         keys: Integer arrays [N], such as digests or patients. Samples with the same value in any of them stay on the
             same side, unless the value is 0.
         fraction: The share to hold out.
+        excluded: A mask [N] of samples that must not be held out. It must cover whole groups.
     """
     sizes = np.bincount(labels)
     leaders = _leaders(names, keys)
@@ -120,6 +125,8 @@ def held_out_by_class(
 
     for label in np.argsort(sizes, kind="stable"):  # rare classes have the fewest groups to choose from
         groups = np.unique(by_class[label])
+        if excluded is not None:
+            groups = groups[~excluded[groups]]
         wanted = _share(int(sizes[label]), fraction)
         groups = groups[_shuffled(names[groups].tolist())]
         for leader in groups:

@@ -1,4 +1,4 @@
-"""Split images that have no held-out split, so that copies and groups stay on one side."""
+"""Split images that have no held-out split, so that copies, groups and earlier training images do not leak."""
 
 from collections.abc import Iterator
 from dataclasses import replace
@@ -6,36 +6,85 @@ from itertools import islice
 
 import numpy as np
 
-from benchmarks.common.loading import splits, tables
+from benchmarks.common.loading import splits, tables, untrained
 from benchmarks.common.loading.manifests import Table
-from benchmarks.cv.loading.image_files import ImageFiles
+from benchmarks.cv.loading.image_files import ImageFiles, joined
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.training.storage.data_record import TrainedSamples, are_complete
 
 INSPECTED_ROWS = 20_000
 
 
 def split(images: ImageFiles, fraction: float, joins_copies: bool) -> tuple[ImageFiles, ImageFiles]:
-    """Return the training part and the held-out part. Raises DataError if no image can be held out."""
+    """Return the training part and the held-out part.
+
+    Args:
+        images: All of them. Those of one group stay on one side.
+        fraction: The share of each class to hold out.
+        joins_copies: Whether identical files stay on one side too.
+
+    Raises:
+        DataError: If no image can be held out.
+    """
     has_groups = len(images.groups) > 0
-    keys = [images.groups] * has_groups + [images.digests] * joins_copies
+    keys = []
+    if has_groups:
+        keys.append(images.groups)
+    if joins_copies:
+        keys.append(images.digests)
     held = splits.held_out_by_class(images.stems(), images.labels, keys, fraction)
     if not held.any():
         if joins_copies:  # each class repeats a single image, as in a smoke test. The task warns about the copies
             return split(images, fraction, joins_copies=False)
         units = "groups" if has_groups else "images"
         raise DataError(f"{images.source}: no class has two {units}, so none can be held out")
-    source = f"{held.mean():.0%} of {images.source}, chosen by class{' and group' if has_groups else ''}"
+    source = f"{held.mean():.0%} of {images.source}, chosen by class"
+    if has_groups:
+        source += " and group"
     return images.select(~held), replace(images.select(held), source=source, remarks=())
+
+
+def without_trained(
+    train: ImageFiles, heldout: ImageFiles, earlier: TrainedSamples, fraction: float
+) -> list[ImageFiles]:
+    """Return the two parts, changed so that the held-out one has no image that an earlier run was trained on.
+
+    Args:
+        train: The training part.
+        heldout: The held-out part, with the same root.
+        earlier: What the initial weights were trained on.
+        fraction: The share of each class to hold out, if the data have no held-out split.
+    """
+    images = joined(train, heldout)
+    if len(earlier.digests) > len(earlier.names) and not are_complete(train.digests):
+        images = images.with_digests()  # the earlier run knows its images only by their contents
+    samples = images.as_samples(first_heldout=len(train.files))
+    has_own_split = heldout.split == "train"
+    held, remarks = untrained.hold_out(samples, earlier, images.groups, fraction if has_own_split else None)
+
+    source = heldout.source
+    if not np.array_equal(held, samples.is_heldout):
+        by_class = np.argsort(images.labels, kind="stable")
+        images = images.select(by_class)
+        held = held[by_class]
+        if has_own_split:
+            source = f"{held.mean():.0%} of {train.source}, chosen among those that were not trained on"
+    return [
+        images.select(~held),
+        replace(images.select(held), source=source, split=heldout.split, remarks=(*heldout.remarks, *remarks)),
+    ]
 
 
 def group_advice(table: Table) -> Iterator[str]:
     """Yield a line for each column that seems to name groups of images, such as the patients that they show."""
-    header = tables.column_names(table.path, list(table.columns.values()))
-    for column in (name for name in splits.likely_groups(header) if name not in table.columns.values()):
-        rows = islice(tables.records(table.path, list(table.columns.values())), INSPECTED_ROWS)
-        pairs = np.array([(str(row.get(column)), str(row.get(table.columns["label"]))) for row in rows])
-        values, classes = (len(np.unique(cells)) for cells in pairs.T)
-        if classes < values < len(pairs):  # else it may number the classes, or the images
+    used_columns = list(table.columns.values())
+    for column in splits.likely_groups(tables.column_names(table.path, used_columns)):
+        if column in used_columns:
+            continue
+        rows = list(islice(tables.records(table.path, used_columns), INSPECTED_ROWS))
+        values = {str(row.get(column)) for row in rows}
+        classes = {str(row.get(table.columns["label"])) for row in rows}
+        if len(classes) < len(values) < len(rows):  # else it may number the classes, or the images
             yield (
                 f"warning: several images in {table.path} have the same {column}, and may be on both sides of the "
                 f"split: --set data_options.group_column={column} keeps them together"

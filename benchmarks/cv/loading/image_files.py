@@ -12,20 +12,20 @@ from typing import Any
 import numpy as np
 from PIL import Image
 
-from benchmarks.common.loading.data_record import UNKNOWN, digest
 from benchmarks.common.wording import abridged
 from benchmarks.cv.loading import pixels
 from benchmarks.cv.loading.pixels import Ranges
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import bar
+from horovod_dpsgd.training.storage.data_changes import Samples
+from horovod_dpsgd.training.storage.data_record import UNKNOWN, digest
 
 SUFFIXES = (  # first those of torchvision, then others that Pillow decodes
     ".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp",
     ".jpe", ".jfif", ".gif", ".avif", ".jp2", ".pbm", ".pnm", ".pfm", ".tga",
 )  # fmt: skip
 INSPECTED = 16  # images of each part that are decoded before training starts
-PROBES = 64  # images of each part by which a copy of the data is recognized
-ARRAYS = ("files", "labels", "digests")
+ARRAYS = ("files", "labels", "digests", "groups")
 BLOCK = 2**14  # bytes
 BLOCKS = 16  # the most blocks of a file that its digest covers
 COMPRESSED = (b"\xff\xd8", b"\x89PNG")  # how JPEG and PNG begin. Any change to the pixels shows in their size or end
@@ -49,6 +49,7 @@ class ImageFiles:
         groups: Uint64 [N], the same for images that belong together, or 0. Empty if unknown.
         split: Its name.
         tables: The manifests of the whole data set.
+        is_replaced: Whether many of the files have other contents than their run has recorded.
     """
 
     root: Path
@@ -62,6 +63,7 @@ class ImageFiles:
     groups: np.ndarray = field(default_factory=lambda: np.empty(0, np.uint64))
     split: str = "train"
     tables: tuple[str, ...] = ()
+    is_replaced: bool = False
 
     def path(self, sample: int) -> Path:
         return self.root / os.fsdecode(self.files[sample])
@@ -85,8 +87,13 @@ class ImageFiles:
         return [_state(os.path.join(root, os.fsdecode(name))) for name in self.files]
 
     def select(self, samples: np.ndarray) -> ImageFiles:
-        arrays = {key: getattr(self, key) for key in (*ARRAYS, "groups")}
+        arrays = {key: getattr(self, key) for key in ARRAYS}
         return replace(self, **{key: array[samples] for key, array in arrays.items() if len(array)})
+
+    def as_samples(self, first_heldout: int) -> Samples:
+        """Return the images of `joined` for a comparison. Those from the index `first_heldout` on are held out."""
+        is_heldout = np.arange(len(self.files)) >= first_heldout
+        return Samples(self.classes, self.files, self.labels, self.digests, is_heldout)
 
     def stems(self) -> np.ndarray:
         """Return the names of the files without folder and suffix, which differ between layouts."""
@@ -127,6 +134,16 @@ class ImageFiles:
     def __setstate__(self, state: dict[str, Any]) -> None:
         mapped = {key: np.load(state[key], mmap_mode="r") for key in ARRAYS if isinstance(state[key], Path)}
         vars(self).update(state | mapped)
+
+
+def joined(train: ImageFiles, heldout: ImageFiles) -> ImageFiles:
+    """Return the images of both parts, which have one root. All that is not an array is that of the training part."""
+    if len(train.groups) and not len(heldout.groups):
+        heldout = replace(heldout, groups=np.zeros(len(heldout.files), np.uint64))
+    if len(heldout.groups) and not len(train.groups):
+        train = replace(train, groups=np.zeros(len(train.files), np.uint64))
+    arrays: dict[str, Any] = {key: np.concatenate([getattr(train, key), getattr(heldout, key)]) for key in ARRAYS}
+    return replace(train, **arrays)
 
 
 def spread(size: int, count: int) -> np.ndarray:

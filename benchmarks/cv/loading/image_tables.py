@@ -12,12 +12,12 @@ import numpy as np
 from benchmarks.common.cache import cache_folder, key_of, load_or_create
 from benchmarks.common.loading import labels, splits, tables
 from benchmarks.common.loading.columns import FILE_NAMES, SPLIT_NAMES
-from benchmarks.common.loading.data_record import UNKNOWN, digest
 from benchmarks.common.loading.manifests import Rows
 from benchmarks.common.wording import abridged
 from benchmarks.cv.loading.image_files import ARRAYS, ImageFiles
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file
+from horovod_dpsgd.training.storage.data_record import UNKNOWN, digest
 
 COLUMNS: dict[str, Sequence[str]] = {
     "file": (
@@ -35,7 +35,7 @@ COLUMNS: dict[str, Sequence[str]] = {
     "split": SPLIT_NAMES,
 }
 DESCRIBED = ("classes", "source", "remarks", "split", "tables")  # the fields of `ImageFiles` that are cached as JSON
-FORMAT = 3  # of the cached lists: increase it when the same tables give other samples
+FORMAT = 4  # of the cached lists: increase it when the same tables give other samples
 SKIPPED_ROWS = {  # why rows are left out, and what changes that
     "without a label": "--set 'data_options.missing_labels=[]' makes labels such as NA classes",
     "without a file": "--set data_options.file_column=NAME reads the files from another column",

@@ -14,15 +14,15 @@ import numpy as np
 from benchmarks.common.cache import fingerprint
 from benchmarks.common.loading import splits
 from benchmarks.common.loading.columns import are_predictions
-from benchmarks.common.loading.data_record import count_among
 from benchmarks.common.loading.listing import subfolders
 from benchmarks.common.loading.manifests import Rows
 from benchmarks.common.wording import abridged, not_read
 from benchmarks.cv.loading import class_folders, folder_roles, holding_out, image_tables
 from benchmarks.cv.loading.class_folders import LIST_THEM
 from benchmarks.cv.loading.data_folder import CHOICE, COLUMN_OPTION, DataFolder, LayoutOptions, classes_parent
-from benchmarks.cv.loading.image_files import PROBES, ImageFiles, with_ranges
+from benchmarks.cv.loading.image_files import ImageFiles, with_ranges
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.training.storage.data_record import PROBES, count_among
 
 MAX_COMPARED = 100_000  # training images, up to which copies are looked for by default
 SCORE_THEM = "evaluate --split NAME scores such a split"

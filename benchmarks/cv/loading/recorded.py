@@ -1,44 +1,69 @@
 """Record the images that a run has found, and find exactly those again."""
 
+from __future__ import annotations
+
 import os
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
 from benchmarks.common.loading import splits
-from benchmarks.common.loading.data_record import UNKNOWN, DataRecord, Part, count_among
 from benchmarks.common.wording import abridged
-from benchmarks.cv.loading import layouts
-from benchmarks.cv.loading.image_files import PROBES, ImageFiles, file_digest, spread, with_ranges
+from benchmarks.cv.loading import holding_out, layouts
+from benchmarks.cv.loading.image_files import ImageFiles, file_digest, joined, spread, with_ranges
 from benchmarks.cv.loading.layouts import LayoutOptions
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.training.storage.data_changes import Changes, Samples, are_many, are_renamed
+from horovod_dpsgd.training.storage.data_record import UNKNOWN, DataRecord, Part, TrainedSamples, are_complete
+
+CHECKED = 500  # files of each part that a resume reads. If one of them has changed, it reads all
 
 
 class Search(NamedTuple):
-    """How a task finds its images: by its run's `record`, or else by the `options` and the recipe's `legacy`."""
+    """How a task finds its images.
+
+    Attributes:
+        options: What the user has said about the layout.
+        legacy: As in the recipe.
+        record: That of the run. If there is one, exactly its images are found.
+        run: The folder of the run, if it has begun already.
+        earlier: What the initial weights were trained on, which is not held out.
+        split: The split to hold out, or "train" for a fraction of that. None leaves it to the rules.
+    """
 
     options: LayoutOptions
     legacy: Sequence[str] = ()
     record: DataRecord | None = None
-    run: Path | None = None  # its folder, if it has begun already
+    run: Path | None = None
+    earlier: TrainedSamples | None = None
+    split: str | None = None
 
     def parts(
         self, data: Path, heldout: Sequence[str] = splits.HELD_OUT, may_hold_out: bool = True
     ) -> list[ImageFiles]:
         """Return the training part and the held-out part, as `layouts.find_parts` does."""
-        if not (record := self.record):
-            return layouts.find_parts(data, heldout, self.options, may_hold_out, self.legacy, self.run)
         root = folder_of(data)
+        if self.record:
+            return _restore(self.record, root, partial(self.like(self.record, root).parts, data))
+        if self.split:
+            may_hold_out = self.split == "train"
+            heldout = [] if may_hold_out else [self.split]
+        train, held = layouts.find_parts(data, heldout, self.options, may_hold_out, self.legacy, self.run)
+        if self.earlier is None:
+            return [train, held]
+        fraction = self.options.heldout_fraction or splits.FRACTION
+        return holding_out.without_trained(train.relative_to(root), held.relative_to(root), self.earlier, fraction)
+
+    def like(self, record: DataRecord, root: Path) -> Search:
+        """Return a search for the present images, in the tables and splits that a run has chosen."""
         options = self.options
         if record.tables and all((root / table).is_file() for table in record.tables):
             options = options.model_copy(update={"manifests": list(record.tables)})
-        heldout = [] if record.heldout.split == "train" else [record.heldout.split]
-        return _restore(record, root, lambda: layouts.find_parts(data, heldout, options, not heldout, self.legacy))
+        return Search(options, self.legacy, run=self.run, split=record.heldout.split)
 
 
 def folder_of(data: Path) -> Path:
@@ -47,6 +72,8 @@ def folder_of(data: Path) -> Path:
 
 
 def make_record(root: Path, train: ImageFiles, heldout: ImageFiles) -> DataRecord:
+    """Return the record of the images that were found in `root`."""
+
     def part(images: ImageFiles) -> Part:
         source = images.source.replace(f"{root}/", "")
         return Part(images.split, source, images.relative_to(root).files, images.labels, images.digests)
@@ -54,101 +81,164 @@ def make_record(root: Path, train: ImageFiles, heldout: ImageFiles) -> DataRecor
     return DataRecord(train.classes, part(train), part(heldout), train.tables)
 
 
-def _changed_share(images: ImageFiles) -> float:
-    """Return the share of the files whose contents are not the recorded ones, as estimated from a few."""
-    known = np.flatnonzero(images.digests != UNKNOWN)
-    probed = known[spread(len(known), PROBES)]
-    return sum(file_digest(images.path(k)) != int(images.digests[k]) for k in probed) / max(len(probed), 1)
+def count_trained_on(trained: TrainedSamples, images: ImageFiles) -> int:
+    """Return how many images were trained on: by their contents, or by their paths where a run has not read them."""
+    if len(trained.digests) > len(trained.names) and not are_complete(images.digests):
+        images = images.with_digests()
+    was_trained = trained.includes(images.digests)
+    if len(trained.names):
+        names = set(trained.names.tolist())
+        root = os.fsencode(images.root.absolute())
+        for index, file in enumerate(images.files):
+            # The images may be given by another folder than the run's, so any end of their path counts
+            steps = os.path.join(root, file).split(b"/")
+            was_trained[index] |= any(b"/".join(steps[first:]) in names for first in range(len(steps)))
+    return int(was_trained.sum())
 
 
-def count_trained_on(record: DataRecord, images: ImageFiles) -> int:
-    """Return how many images are training images: by their contents, or by their paths where none were recorded."""
-    if _has_digests(record.train):
-        return count_among(images.with_digests().digests, record.train.digests)
-    names = set(record.train.names.tolist())
-    root = os.fsencode(images.root.absolute())
-    paths = (os.path.join(root, file).split(b"/") for file in images.files)
-    return sum(any(b"/".join(path[first:]) in names for first in range(len(path))) for path in paths)
+class _Whereabouts(NamedTuple):
+    """What has become of N recorded images.
 
+    Attributes:
+        images: With their present paths and digests, and the recorded labels.
+        usable: Bool [N], which of them are still there, with those labels.
+        relabelled: Bool [N], which have moved or changed, and have another label now.
+        replaced: Bool [N], whose path has other contents now, while the old ones are nowhere.
+    """
 
-def is_copy(record: DataRecord, train: ImageFiles, heldout: ImageFiles) -> bool:
-    """Return whether most of the recorded images were found again, with the same contents."""
-    pairs = (train, record.train), (heldout, record.heldout)
-    return all(2 * len(found.files) > len(part.names) and _changed_share(found) < 0.5 for found, part in pairs)
+    images: ImageFiles
+    usable: np.ndarray
+    relabelled: np.ndarray
+    replaced: np.ndarray
 
-
-def _has_digests(part: Part | ImageFiles) -> bool:
-    """Return whether the digests are of all readable files, and not only of a few probes."""
-    return int(np.count_nonzero(part.digests)) > min(PROBES, len(part.digests) - 1)
+    def select(self, which: np.ndarray) -> _Whereabouts:
+        masks = (mask[which] for mask in (self.usable, self.relabelled, self.replaced))
+        return _Whereabouts(self.images.select(which), *masks)
 
 
 def _restore(record: DataRecord, root: Path, search: Callable[[], list[ImageFiles]]) -> list[ImageFiles]:
-    """Return the recorded parts without the images that are lost. `search` is only called if some are not in place."""
-    parts = [
-        ImageFiles(root, record.classes, part.names, part.labels, f"{part.source}, in {root}", digests=part.digests)
-        for part in (record.train, record.heldout)
-    ]
-    places = [_in_place(part) for part in parts]
+    """Return the recorded parts without the images that are lost.
+
+    An image that is in its place and unchanged keeps its recorded label. Any other must have that label in the present
+    data too, which `search` is only then called for.
+    """
+    train = _images_of(record.train, record, root)
+    heldout = _images_of(record.heldout, record, root)
+    recorded = joined(train, heldout)
+    in_place = _are_in_place(recorded)
+    digests = np.concatenate([_present_digests(train), _present_digests(heldout)])
+    if in_place.all() and np.array_equal(digests, recorded.digests):
+        return with_ranges([train, heldout])
+
     reason = ""
-    if any((files == b"").any() for files in places):
-        try:
-            found = [part.relative_to(root) for part in search()]
-        except DataError as error:  # it only matters if too many images stay lost
-            reason = f" ({error})"
-        else:
-            if len(found[0].classes) == len(record.classes) and set(found[0].classes) != set(record.classes):
-                parts = [replace(part, classes=found[0].classes) for part in parts]  # renamed: the task checks how
-            for index, part in enumerate(parts):
-                candidates = found if record.heldout.split == "train" else [found[index]]
-                places[index] = _relocated(part, places[index], candidates, taken=np.concatenate(places))
-    train, heldout = (
-        replace(part, files=files).select(files != b"") for part, files in zip(parts, places, strict=True)
-    )
-    lost = [record.classes[label] for label in np.setdiff1d(parts[0].labels, train.labels)]
-    if lost or not len(heldout.files):
-        what = f"training images of {abridged(lost)}" if lost else f"held-out images ({record.heldout.source})"
-        raise DataError(f"{root} lacks the run's {what}{reason}: restore them and the names of their folders")
-    remarks = (*_changes(parts[0], train, places[0], "training"), *_changes(parts[1], heldout, places[1], "held-out"))
-    return with_ranges([replace(train, remarks=remarks), heldout])
+    try:
+        found = [part.relative_to(root) for part in search()]
+    except DataError as error:  # it only matters if too many images stay lost
+        reason = f" ({error})"
+        found = [part.select(np.arange(0)) for part in (train, heldout)]
+    whereabouts = _locate(record, replace(recorded, digests=digests), in_place, *found)
+
+    is_heldout = np.arange(len(recorded.files)) >= len(train.files)
+    kept_train = _usable_images(train, whereabouts.select(~is_heldout), "training")
+    kept_heldout = _usable_images(heldout, whereabouts.select(is_heldout), "held-out")
+    advice = "restore them and the names of their folders, or start a new run on the present data with --init-from"
+    lost_classes = [record.classes[label] for label in np.setdiff1d(train.labels, kept_train.labels)]
+    if lost_classes:
+        raise DataError(f"{root} lacks the run's training images of {abridged(lost_classes)}{reason}: {advice}")
+    if not len(kept_heldout.files):
+        raise DataError(f"{root} lacks the run's held-out images ({record.heldout.source}){reason}: {advice}")
+    return with_ranges([kept_train, kept_heldout])
 
 
-def _in_place(images: ImageFiles) -> np.ndarray:
-    """Return the files, with b"" for those that are not in the data folder, such as the unpacked ones of Parquet."""
+def _images_of(part: Part, record: DataRecord, root: Path) -> ImageFiles:
+    source = f"{part.source}, in {root}"
+    return ImageFiles(root, record.classes, part.names, part.labels, source, digests=part.digests, split=part.split)
+
+
+def _are_in_place(images: ImageFiles) -> np.ndarray:
+    """Return a mask of the files that exist in the data folder. The unpacked ones of Parquet are elsewhere."""
 
     @lru_cache(maxsize=2**16)  # on a network disk, listing a folder is far faster than asking for each file
     def names_in(folder: bytes) -> frozenset[bytes]:
+        if folder.startswith(b"/"):
+            return frozenset()
         try:
-            return frozenset(() if folder.startswith(b"/") else os.listdir(os.fsencode(images.root) + b"/" + folder))
+            return frozenset(os.listdir(os.fsencode(images.root) + b"/" + folder))
         except OSError:
             return frozenset()
 
     paths = (file.rpartition(b"/") for file in images.files)
-    return np.where(np.fromiter((name in names_in(folder) for folder, _, name in paths), bool), images.files, b"")
+    return np.fromiter((name in names_in(folder) for folder, _, name in paths), bool)
 
 
-def _relocated(images: ImageFiles, places: np.ndarray, found: Sequence[ImageFiles], taken: np.ndarray) -> np.ndarray:
-    """Fill the gaps in `places` with files of the same class and contents, or of the same name if these are unknown."""
-    by_contents = all(map(_has_digests, (images, *found)))
-
-    def keys(part: ImageFiles) -> Iterator[tuple[str, object]]:
-        identities = (part.digests if by_contents else part.stems()).tolist()
-        return zip((part.classes[label] for label in part.labels), identities, strict=True)
-
-    free: dict[object, list[bytes]] = defaultdict(list)
-    for part in (each.select(~np.isin(each.files, taken)) for each in found):
-        for key, file in zip(keys(part), part.files.tolist(), strict=True):
-            free[key].append(file)
-    files = places.tolist()
-    gaps = np.flatnonzero(places == b"")
-    for sample, key in zip(gaps, keys(images.select(gaps)), strict=True):
-        if same := free[key]:
-            files[sample] = same.pop(same.index(old) if (old := images.files[sample]) in same else 0)
-    return np.array(files)
+def _present_digests(images: ImageFiles) -> np.ndarray:
+    """Return the recorded digests, with those of the files that now have other contents replaced."""
+    digests = images.digests.copy()
+    known = np.flatnonzero(digests != UNKNOWN)
+    for samples in (known[spread(len(known), CHECKED)], known):
+        for sample in samples.tolist():
+            digests[sample] = file_digest(images.path(sample)) or images.digests[sample]
+        if np.array_equal(digests, images.digests):
+            break
+    return digests
 
 
-def _changes(recorded: ImageFiles, present: ImageFiles, places: np.ndarray, name: str) -> Iterator[str]:
-    if len(lost := np.flatnonzero(places == b"")):
-        count = f"{len(lost):,} of the run's {len(places):,} {name} images"
-        yield f"warning: {count} are gone, such as {recorded.path(lost[0])}"
-    if share := _changed_share(present):
-        yield f"warning: about {share:.0%} of the {name} images have other contents than when the run began"
+def _locate(
+    record: DataRecord, images: ImageFiles, in_place: np.ndarray, train: ImageFiles, heldout: ImageFiles
+) -> _Whereabouts:
+    """Look for the recorded images that are not in place or have changed, among those that a search has found.
+
+    Args:
+        record: That of the run.
+        images: Its training and held-out images, with their present digests.
+        in_place: Bool [N], which of their paths exist.
+        train: The training images of the present data.
+        heldout: Their held-out images.
+    """
+    recorded = Samples.of(record)
+    found = joined(train, heldout)
+    if are_complete(record.train.digests) and not are_complete(train.digests):
+        found = found.with_digests()
+    present = found.as_samples(first_heldout=len(train.files))
+    if are_renamed(record.classes, found.classes):
+        images = replace(images, classes=found.classes)  # the task warns of that
+
+    is_intact = in_place & (images.digests == recorded.digests)
+    sought = np.flatnonzero(~is_intact)
+    free = present.select(~np.isin(present.names, recorded.names[is_intact]))
+    changes = Changes(recorded.select(sought), free, are_splits_given=not record.has_own_split)
+    matched = sought[~changes.gone]
+    matches = free.select(changes.match[~changes.gone])
+
+    files = images.files.astype(np.result_type(images.files, matches.names))
+    files[matched] = matches.names
+    usable = is_intact.copy()
+    usable[sought] = ~changes.gone & ~changes.relabelled & (in_place[sought] | ~changes.replaced)
+    relabelled = np.zeros_like(usable)
+    relabelled[sought] = changes.relabelled
+    has_same_contents = matched[matches.digests == recorded.digests[matched]]
+    replaced = in_place & ~is_intact
+    replaced[has_same_contents] = False
+    digests = np.where(replaced, images.digests, recorded.digests)
+    return _Whereabouts(replace(images, files=files, digests=digests), usable, relabelled, replaced)
+
+
+def _usable_images(recorded: ImageFiles, now: _Whereabouts, name: str) -> ImageFiles:
+    """Return what is left of one part, with remarks for the user."""
+    total = len(recorded.files)
+    replaced = total * now.replaced.sum() / max(np.count_nonzero(recorded.digests), 1)  # only some may have been read
+    remarks = tuple(_remarks(recorded, now, name))
+    if replaced:
+        remarks += (f"warning: about {replaced / total:.0%} of the {name} images have other contents than at first",)
+    images = now.images.select(now.usable)
+    return replace(
+        images, source=recorded.source, split=recorded.split, remarks=remarks, is_replaced=are_many(replaced, total)
+    )
+
+
+def _remarks(recorded: ImageFiles, now: _Whereabouts, name: str) -> Iterator[str]:
+    is_gone = ~now.usable & ~now.relabelled
+    for mask, change in ((is_gone, "are gone"), (now.relabelled, "have other labels now, and are left out")):
+        if mask.any():
+            count = f"{mask.sum():,} of the run's {len(mask):,} {name} images"
+            yield f"warning: {count} {change}, such as {recorded.path(int(mask.argmax()))}"

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
-from itertools import islice
+from itertools import compress, islice
 from pathlib import Path
 from typing import Any
 
@@ -12,14 +12,15 @@ from torch import Tensor, nn
 
 from benchmarks.common import classification
 from benchmarks.common.inputs import with_cells
-from benchmarks.common.loading.data_record import count_among
 from benchmarks.common.options import parse
+from benchmarks.common.recorded_classifier import Found, RecordedClassifier
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
 from benchmarks.common.wording import abridged
 from benchmarks.nlp import passage_task
 from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, logits_of, make_classifier
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.text_model import TextModel
+from benchmarks.nlp.labelled_task import find_files
 from benchmarks.nlp.loading import labelled, layouts
 from benchmarks.nlp.loading.texts import Text
 from benchmarks.nlp.loading.tokenizing import for_transformers
@@ -29,12 +30,13 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch
 from horovod_dpsgd.training.storage import model_folder, saved_model
+from horovod_dpsgd.training.storage.data_record import DataRecord, count_among
 from horovod_dpsgd.training.task import to_device
 
 Sample = tuple[Any, str]  # a text or the tokens of a passage, and the name of its class
 
 
-class TextClassifier(TextModel):
+class TextClassifier(TextModel, RecordedClassifier):
     options = ("prompts", "top")
 
     def __init__(self, *args: Any) -> None:
@@ -59,20 +61,45 @@ class TextClassifier(TextModel):
         if unknown:
             known = abridged(self._classes)
             raise DataError(f"{data} has the labels {abridged(sorted(unknown))}, but the run only {known}")
+        return self._evaluate_samples(samples, str(data), learners)
+
+    def find_as_recorded(self, data: Path, record: DataRecord) -> DataRecord:
+        files, reader = find_files(data, self.recipe, self._options, record, _stay_silent)
+        train, heldout = reader.parts(files)
+        classes = tuple(sorted({label for _, label in (*train, *heldout)}))
+        if set(classes) <= set(record.classes):
+            classes = record.classes
+        return labelled.make_record((train, heldout, classes), files)
+
+    def find_version(self, data: Path, record: DataRecord) -> Found:
+        files, reader = find_files(data, self.recipe, self._options, None, _stay_silent)
+        group_column = self._options.group_column
+        parts = labelled.load(files, reader, group_column)
+        if record.earlier:
+            parts = labelled.without_trained(parts, files, reader, group_column, record.earlier)
+        samples = [*parts[0], *parts[1]]
+
+        def evaluate(scored: np.ndarray, description: str, learners: Learners) -> Evaluation:
+            return self._evaluate_samples(list(compress(samples, scored)), description, learners)
+
+        groups = labelled.groups_of(samples, files, reader, group_column)
+        return Found(labelled.make_record(parts, files), groups, evaluate)
+
+    def _evaluate_samples(self, samples: Sequence[Sample], source: str, learners: Learners) -> Evaluation:
         own = samples[learners.rank :: learners.size]
         batches = (self._batch(own[at : at + EVALUATION_BATCH]) for at in range(0, len(own), EVALUATION_BATCH))
         logits = self._logits(self._make_model(), batches)
-        name = f"{len(samples):,} samples from {data}"
+        name = f"{len(samples):,} samples from {source}"
         evaluation = classification.evaluate(logits, self._classes, name, len(samples), learners)
         return evaluation._replace(trained_on=self._trained_on(samples))
 
     def _trained_on(self, samples: Sequence[Sample]) -> int:
         texts = (text for text, _ in samples)
-        return count_among(labelled.digests(texts), self.record.train.digests) if self.record else 0
+        return count_among(labelled.digests(texts), self.trained.digests) if self.record else 0
 
     def _read(self, data: Path, split: str | None, speaks: bool) -> Sequence[Sample]:
         options = self._options
-        remark = say if speaks else lambda _line: None
+        remark = say if speaks else _stay_silent
         columns = options.text_column, options.label_column
         reader = labelled.Reader(columns, remark, options.missing_labels, not labelled.are_numbers(self._classes))
 
@@ -135,3 +162,7 @@ class TextClassifier(TextModel):
         if self._is_of_passages:  # the saved limit may be that of the model
             tokenizer.model_max_length = self._options.block_size
         return tokenizer
+
+
+def _stay_silent(_line: str) -> None:
+    """Stand in for `say` on other ranks, and where data are only read for a comparison."""

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from benchmarks.common.inputs import with_cells
-from benchmarks.common.loading.data_record import count_among
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part, progress
 from benchmarks.nlp import models
@@ -36,6 +35,7 @@ from horovod_dpsgd.errors import DataError, ModelError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.evaluation import evaluate_together
+from horovod_dpsgd.training.storage.data_record import count_among
 
 PROMPT_COLUMNS = ("messages", "conversations", "prompt", "instruction", "text")
 
@@ -50,6 +50,9 @@ class LanguageModel(TextModel):
         self._by_lines = self.recipe.data_version == 1 and not self._is_chat
 
     # ---- evaluate ----
+
+    def was_trained_on(self, task: Any) -> bool:
+        return super().was_trained_on(task) and not task.heldout_has_changed
 
     def evaluate_task(self, task: Any, learners: Learners, part: str = "heldout") -> Evaluation:
         encoder = task.tokenizer_file and Encoder(read_tokenizer(task.tokenizer_file))

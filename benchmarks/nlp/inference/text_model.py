@@ -44,9 +44,6 @@ class TextModel(TrainedModel):
         pairs = zip(*(paths_of(self.record.train, place) for place in (stored, data_dir)), strict=True)
         return all(old.is_file() and new.is_file() and filecmp.cmp(old, new, shallow=False) for old, new in pairs)
 
-    def was_trained_on(self, task: Any) -> bool:
-        return super().was_trained_on(task) and not task.heldout_has_changed
-
     def evaluate_split(self, data_dir: Path | None, name: str | None, learners: Learners) -> Evaluation:
         name = name and name.lower()
         return self.evaluate_data(data_dir, "train" if name == "training" else name, learners)

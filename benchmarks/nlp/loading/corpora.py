@@ -17,7 +17,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.common.cache import cache_folder, locked
-from benchmarks.common.loading.data_record import DataRecord
 from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.wording import abridged, not_read
 from benchmarks.nlp.loading import dialogues, layouts
@@ -28,6 +27,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.terminal.installed import require
 from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.storage.data_record import DataRecord
 
 ON_THE_HUB = ("Salesforce/wikitext", "wikitext-103-v1")
 WIKITEXT_HELP = (

@@ -11,8 +11,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.common.loading import labels, splits, tables
-from benchmarks.common.loading.data_record import DataRecord, digest
+from benchmarks.common.loading import labels, splits, tables, untrained
 from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import MissingColumn, are_shards, as_bytes
 from benchmarks.common.wording import abridged, not_read
@@ -21,6 +20,8 @@ from benchmarks.nlp.loading.split_files import SplitFiles
 from benchmarks.nlp.loading.texts import Text
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
+from horovod_dpsgd.training.storage.data_changes import Samples
+from horovod_dpsgd.training.storage.data_record import DataRecord, Part, TrainedSamples, digest
 
 EXPECTED = "expected is a labelled CSV, JSON Lines, parquet or fastText file, train/CLASS/*.txt or train/CLASS.txt"
 NOT_A_CLASS = re.compile(r"((?i:read.?me)|LICEN[CS]E|COPYING|CITATION|CHANGELOG)\b")  # but license.txt is a class
@@ -174,6 +175,41 @@ def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> 
     for doubt in labels.doubts(counts):
         say(f"warning: {doubt}")
     return train, heldout, classes
+
+
+def without_trained(
+    parts: Parts, files: SplitFiles, reader: Reader, group_column: str | None, earlier: TrainedSamples
+) -> Parts:
+    """Return what `load` has, changed so that no text is held out that an earlier run was trained on."""
+    train, heldout, classes = parts
+    samples = [*train, *heldout]
+    groups = groups_of(samples, files, reader, group_column)
+    fraction = None if files.heldout else splits.FRACTION
+    held, remarks = untrained.hold_out(Samples.of(make_record(parts, files)), earlier, groups, fraction)
+    for remark in remarks:
+        reader.say(remark)
+    return list(compress(samples, ~held)), list(compress(samples, held)), classes
+
+
+def groups_of(samples: Sequence[Sample], files: SplitFiles, reader: Reader, column: str | None) -> np.ndarray:
+    """Return a number for the group of each sample, or 0. It is empty unless the run splits its texts by groups."""
+    if files.heldout or not column:
+        return np.empty(0, np.uint64)
+    numbers: dict[str, list[int]] = defaultdict(list)  # a text may be in several rows
+    for _, place, (text, group) in files.train.rows((reader.columns[0], column)):
+        name = labels.name_of(group, place, labels.MISSING)
+        numbers[tables.as_text(text)].append(digest(name.encode()) if name else 0)
+    return np.array([numbers[text].pop() if numbers[text] else 0 for text, _ in samples], np.uint64)
+
+
+def make_record(parts: Parts, files: SplitFiles) -> DataRecord:
+    train, heldout, classes = parts
+    indices = {name: index for index, name in enumerate(classes)}
+
+    def part(name: str, samples: list[Sample]) -> Part:
+        return files.part(name, digests(text for text, _ in samples), (indices[label] for _, label in samples))
+
+    return DataRecord(classes, part("train", train), part("heldout", heldout))
 
 
 def digests(texts: Iterable[str]) -> np.ndarray:

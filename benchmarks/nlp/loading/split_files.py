@@ -10,8 +10,8 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.common.loading import tables
-from benchmarks.common.loading.data_record import DataRecord, Part
 from benchmarks.nlp.loading.texts import Text
+from horovod_dpsgd.training.storage.data_record import DataRecord, Part
 
 
 class SplitFiles(NamedTuple):

@@ -1,6 +1,7 @@
 """Agree on one recipe among the learners of an elastic job, each of which has its own command line."""
 
 import logging
+from functools import cache
 from typing import Any
 
 from horovod_dpsgd.job.elastic.learners import Leader
@@ -13,6 +14,7 @@ log = logging.getLogger(__name__)
 # These keys may change when a run is resumed. But they decide when learners meet, so a job must agree on them
 MEETING_KEYS = ("epochs", "max_steps", "eval_every", "checkpoint_every", "checkpoint_at_end")
 MAY_DIFFER = FREE | {"device", "amp", "compile", "init_from"}  # between hosts. For any other key, joining fails
+SETTLED_LATER = {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # so a learner that trains has other values
 
 
 def share(leader: Leader, recipe: Recipe | None) -> str:
@@ -25,7 +27,7 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     """Return the recipe with the `MEETING_KEYS` of the learners that came earlier, and share it. Collective."""
     own = _keys(recipe.text())
     offered = map(_keys, leader.call(_wait_for_offers))
-    free = MAY_DIFFER | {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # the others may have settled these
+    free = MAY_DIFFER | SETTLED_LATER
     job = next((keys for keys in offered if shaping(keys, free) == shaping(own, free)), own)
     changes = {key: job[key] for key in MEETING_KEYS if job[key] != own[key]}
     if changes and leader.ranks.is_leader:
@@ -34,6 +36,13 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     recipe = recipe.model_copy(update=changes)
     share(leader, recipe)
     return recipe
+
+
+@cache
+def are_of_one_job(offered: str, own: str) -> bool:
+    """Return whether a recipe that another learner has shared is this one's, and from the same release."""
+    free = (MAY_DIFFER | SETTLED_LATER) - {"format"}
+    return bool(offered) and shaping(_keys(offered), free) == shaping(_keys(own), free)
 
 
 def _wait_for_offers(membership: Membership) -> list[str]:

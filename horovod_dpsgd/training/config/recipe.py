@@ -21,6 +21,7 @@ from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.topology import TOPOLOGIES
 from horovod_dpsgd.training.config import recipe_yaml
+from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
 
 LENGTHS = {"epochs", "max_steps"}
 WATCHING = {
@@ -61,6 +62,8 @@ class Recipe(BaseModel):
 
     _stored_run: Path | None = PrivateAttr(None)
     _is_model_inherited: bool = PrivateAttr(False)
+    _record_of_job: DataRecord | None = PrivateAttr(None)
+    _trained_before: TrainedSamples | None = PrivateAttr(None)
 
     format: int = Field(FORMAT, ge=FORMAT, le=FORMAT)  # in which runs are stored
     legacy: list[Legacy] = []  # what a run of an older format keeps doing; `upgrade` sets it
@@ -209,6 +212,28 @@ class Recipe(BaseModel):
     @stored_run.setter
     def stored_run(self, folder: Path | None) -> None:
         self._stored_run = folder
+
+    @property
+    def record_of_job(self) -> DataRecord | None:
+        """The record of an elastic job's data, if this host has taken it from another."""
+        return self._record_of_job
+
+    @record_of_job.setter
+    def record_of_job(self, record: DataRecord | None) -> None:
+        self._record_of_job = record
+
+    def data_record(self) -> DataRecord | None:
+        """Return the record of the samples that the run has begun with, if any. Raises DataError if it is damaged."""
+        return self.record_of_job or DataRecord.load(self.stored_run)
+
+    @property
+    def trained_before(self) -> TrainedSamples | None:
+        """What the weights of `init_from` were trained on, once the first rank has read that for all."""
+        return self._trained_before
+
+    @trained_before.setter
+    def trained_before(self, samples: TrainedSamples | None) -> None:
+        self._trained_before = samples
 
     @property
     def has_model_file(self) -> bool:

@@ -25,7 +25,7 @@ from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupt
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_among_living
 from horovod_dpsgd.training.measured import mean, median
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.startup import consistency
+from horovod_dpsgd.training.startup import consistency, same_data
 from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, upgrade
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog
 from horovod_dpsgd.training.task import Batch, Part
@@ -80,6 +80,7 @@ class ElasticCoordinator(Coordinator):
         self.algorithm = self.optimizer.algorithm
         self._run = cast(ElasticRun, self.optimizer._run)
         self._run.require_equal(consistency.code_digests())
+        self._run.require_equal({"record of the data": same_data.checksum_of(task)})  # a host may have missed the job's
         self._save_every = recipe.checkpoint_every or state.total_steps
         self._metrics: list[dict[str, float]] = []
         self._logged = 0  # the step of the last training loss in `_metrics`

@@ -20,10 +20,11 @@ from horovod_dpsgd.training.config import job_recipe
 from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.startup import batch_norm, device, kernels
+from horovod_dpsgd.training.recorded_task import RecordedTask
+from horovod_dpsgd.training.startup import batch_norm, device, kernels, same_data
 from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import best_model, checkpoint, run_folder
+from horovod_dpsgd.training.storage import best_model, checkpoint, earlier_runs, run_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
 
@@ -50,6 +51,8 @@ def prepare(
     manifest = _newest_checkpoint(folder, ranks, args.resume_average) if args.resume else None
     if ranks.by_first(lambda: os.path.exists(folder / CONFIG) and run_folder.has_checkpoint(folder)):
         recipe.stored_run = folder
+    elif recipe.init_from:  # other hosts need not have that run
+        recipe.trained_before = ranks.by_first(partial(earlier_runs.trained_before, recipe))
 
     usual_batch = recipe.batch_size
     recipe, task = device.choose(recipe, learners, partial(_build_task, make=make, learners=learners, folder=folder))
@@ -85,6 +88,22 @@ def _newest_checkpoint(folder: Path, ranks: Learners, may_average: bool) -> chec
 def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: Path) -> Task:
     """Return the task, which continues the stored run if there is one, and fit the recipe's batch to it. Collective."""
     ranks = learners.fixed_group.without_timeout()
+    task = _open_task(recipe, make, learners, folder)
+    if isinstance(learners, ElasticLearners):
+        record = same_data.record_of_job(task, recipe, learners.leader)
+        if record:
+            recipe.record_of_job = record
+            task = _open_task(recipe, make, learners, folder)
+    ranks.all_or_none(partial(_check_resumable, task), "resuming")
+    recipe.steps_per_epoch(task.samples)  # which raises if the data do not fill the batch that suits the learning rate
+    recipe.fit_batch(learners.size, task.samples)
+    batch_norm.settle(recipe, task, learners.size)
+    return task
+
+
+def _open_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: Path) -> Task:
+    """Make the task, and let it read what the stored run has saved for it. Collective."""
+    ranks = learners.fixed_group.without_timeout()
     # Any elastic learner may have to download or cache the data, or be writing to the folder, so they take turns
     takes_turns = isinstance(learners, ElasticLearners) and ranks.rank == 0
     with run_folder.writing(folder, f"data-{ranks.group.host}") if takes_turns else nullcontext():
@@ -92,10 +111,12 @@ def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: P
     if recipe.stored_run:
         with run_folder.writing(folder) if takes_turns else nullcontext():
             ranks.all_or_none(partial(run_folder.resume_task, folder, task), "resuming")
-    recipe.steps_per_epoch(task.samples)  # which raises if the data do not fill the batch that suits the learning rate
-    recipe.fit_batch(learners.size, task.samples)
-    batch_norm.settle(recipe, task, learners.size)
     return task
+
+
+def _check_resumable(task: Task) -> None:
+    if isinstance(task, RecordedTask) and task.resume_problem:
+        raise DataError(f"{task.resume_problem}: restore them, or start a new run on the present data with --init-from")
 
 
 def _has_ended(folder: Path, recipe: Recipe, task: Task, newest: checkpoint.Manifest | None, ranks: Learners) -> bool:
@@ -178,10 +199,5 @@ def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
     fetched = prepare(lambda: make(recipe, True) if learners.local_rank == 0 else None)
     task = prepare(lambda: make(recipe, False) if fetched is None else fetched)
     assert isinstance(task, Task)
-    everyone = learners.gather((task.samples, task.data, zlib.crc32(ascii(task.class_names).encode())))
-    for rank, other in enumerate(everyone):
-        if other[:2] == everyone[0][:2] and other != everyone[0]:
-            raise DataError(f"learner {rank} on {learners.hosts[rank]} has other class names than learner 0")
-        if other != everyone[0]:
-            raise DataError(f"learner 0 has {everyone[0][1]}, learner {rank} on {learners.hosts[rank]} has {other[1]}")
+    same_data.check_ranks(task, learners.without_timeout())
     return task

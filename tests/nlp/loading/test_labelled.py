@@ -7,6 +7,7 @@ import json
 import pytest
 import torch
 from conftest import error_line
+from support.inference_commands import evaluate, train
 
 from benchmarks.nlp.loading import labelled
 from benchmarks.nlp.tasks import classification
@@ -291,6 +292,38 @@ def test_a_run_keeps_its_samples_after_the_table_has_moved_and_grown(task, tmp_p
     load(tmp_path / "new", {"a.csv": as_csv(rows := days("calm", "gale", each=40)[::-1]), "dev.csv": as_csv(rows)})
     first.recipe.data_dir, first.recipe.stored_run = tmp_path / "new", tmp_path
     assert classification(first.recipe).parts == first.parts
+
+
+@pytest.fixture
+def run_on_table(task, tmp_path, learners):
+    """A run on table/a.csv, and the parts that it has recorded."""
+    load(tmp_path / "table", {"a.csv": as_csv(days("calm", "gale"))})
+    first = task(data_dir=tmp_path / "table", max_steps=1, lr=0.01)
+    return train(first.recipe, first, learners, tmp_path / "run"), first.parts
+
+
+def test_texts_that_an_earlier_run_was_trained_on_are_not_held_out(task, run_on_table, tmp_path):
+    run, parts = run_on_table
+    new = [("calm sea", "calm"), ("gale", "gale")]
+    load(tmp_path / "table", {"a.csv": as_csv([*parts["train"], *new])})
+    fresh, second = (task(data_dir=tmp_path / "table", init_from=place).parts for place in (None, run))
+    assert set(parts["train"]) & set(fresh["heldout"]), "without init_from some would be held out"
+    assert (set(second["train"]), second["heldout"]) == (set(parts["train"]), new)
+
+
+def test_a_newer_table_is_scored_only_if_it_is_named(task, run_on_table, tmp_path, capsys):
+    run, parts = run_on_table
+    before = evaluate(run)
+    text, _ = parts["heldout"][0]
+    load(tmp_path / "table", {"a.csv": as_csv([*parts["train"], (text, "gale"), parts["heldout"][1], ("sea", "gale")])})
+    assert evaluate(run) == before and "have other labels ('gale' instead of 'calm')" in capsys.readouterr().err
+    scores = evaluate(run, "--data-dir", tmp_path / "table")
+    assert [group["samples"] for group in scores["groups"].values()] == [0, 3] and not scores["training_samples"]
+
+    load(tmp_path / "table", {"a.csv": as_csv([*parts["train"][1:], *parts["heldout"]])})
+    recipe = task(data_dir=tmp_path / "table").recipe
+    recipe.stored_run = run
+    assert "1 of the run's training texts are missing" in classification(recipe).resume_problem
 
 
 def test_each_line_is_a_sample_and_padding_changes_nothing(task, tmp_path, capsys):

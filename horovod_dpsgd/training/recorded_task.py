@@ -1,0 +1,37 @@
+"""The base class of tasks that record each of their labelled samples."""
+
+from abc import abstractmethod
+from pathlib import Path
+
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.storage.data_record import DataRecord
+from horovod_dpsgd.training.task import Task
+
+
+class RecordedTask(Task):
+    """A task whose samples can be compared one by one: between hosts, and with those that its run began with.
+
+    It must keep to `Recipe.data_record()`, and search its data only if there is none.
+
+    Attributes:
+        record: What `Recipe.data_record()` has returned.
+        resume_problem: Why the run must not continue on these data, or "". They may still be evaluated on.
+    """
+
+    recipe: Recipe
+    record: DataRecord | None = None
+    resume_problem = ""
+
+    @abstractmethod
+    def samples_in_use(self) -> DataRecord | None:
+        """Return a record of the samples as they are on this host. None for a data set whose layout is fixed."""
+
+    def record_of_run(self) -> DataRecord | None:
+        """Return the record that the run keeps, which may list samples that have been lost since."""
+        return self.record or self.samples_in_use()
+
+    def save_data_record(self, folder: Path) -> None:
+        is_stored = self.record and not self.recipe.record_of_job
+        record = None if is_stored else self.record_of_run()
+        if record:
+            record.save(folder)

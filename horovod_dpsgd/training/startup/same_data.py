@@ -1,0 +1,105 @@
+"""Make sure that all ranks of a job train on the same samples, with the same labels and the same split."""
+
+import zlib
+from functools import partial
+
+import numpy as np
+
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.job.elastic.learners import Leader
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.recorded_task import RecordedTask
+from horovod_dpsgd.training.startup.record_exchange import RecordExchange
+from horovod_dpsgd.training.storage.data_changes import Changes, are_many
+from horovod_dpsgd.training.storage.data_record import DataRecord
+from horovod_dpsgd.training.task import Task
+
+ADVICE = "give all hosts the same copy of the data"
+
+
+def check_ranks(task: Task, ranks: Learners) -> None:
+    """Raise DataError, on all ranks of a fixed group, if one has other data than rank 0. Collective."""
+    own = task.samples_in_use() if isinstance(task, RecordedTask) and ranks.size > 1 else None
+    checksums = ranks.gather(own.checksum() if own else None)
+    if None not in checksums and len(set(checksums)) > 1:
+        first = ranks.broadcast(own)
+        differing = next(rank for rank, checksum in enumerate(checksums) if checksum != checksums[0])
+        name = f"learner {ranks.rank} on {ranks.hosts[ranks.rank]}"
+        changes = None
+        if own and checksums[ranks.rank] != checksums[0]:
+            changes = Changes.between(first, own)
+        ranks.all_or_none(partial(_refuse_other_samples, changes, name), "comparing the data")
+        if changes and ranks.rank == differing:
+            _warn_of_small_changes(changes, name)
+    _check_sizes_and_classes(task, ranks)
+
+
+def _refuse_other_samples(changes: Changes | None, name: str) -> None:
+    """Ranks divide the samples by their numbers, so only the contents of a few files may differ."""
+    if not changes:
+        return
+    is_different = (changes.gone | changes.relabelled | changes.moved).any() or changes.added.any()
+    if is_different or are_many(changes.estimated_replaced, len(changes.match)):
+        raise DataError(f"{name} has other data than learner 0: {'; '.join(changes.describe())}: {ADVICE}")
+
+
+def _warn_of_small_changes(changes: Changes, name: str) -> None:
+    phrases = changes.describe()
+    if not np.array_equal(changes.match, np.arange(len(changes.match))):
+        phrases.append("the samples are in another order, so some count twice in an epoch or a score, and others never")
+    if phrases:
+        say(f"warning: {name} has other files than learner 0: {'; '.join(phrases)}: {ADVICE}")
+
+
+def _check_sizes_and_classes(task: Task, ranks: Learners) -> None:
+    """This is all that can be compared of a task without a record."""
+    everyone = ranks.gather((task.samples, task.data, zlib.crc32(ascii(task.class_names).encode())))
+    first_samples, first_data, first_classes = everyone[0]
+    for rank, (samples, data, classes) in enumerate(everyone):
+        name = f"learner {rank} on {ranks.hosts[rank]}"
+        if (samples, data) != (first_samples, first_data):
+            sizes = f"{first_samples:,} and {samples:,} training samples"
+            raise DataError(f"learner 0 has {first_data}, {name} has {data} ({sizes})")
+        if classes != first_classes:
+            raise DataError(f"{name} has other class names than learner 0")
+
+
+def record_of_job(task: Task, recipe: Recipe, leader: Leader) -> DataRecord | None:
+    """Return the record that a learner of an elastic job must take, or None if its own is the job's. Collective.
+
+    Like a resumed run, it then ignores samples that were added, and accepts that a few are lost or relabelled.
+
+    Raises:
+        DataError: If this host has other data than the job.
+    """
+
+    def agree(exchange: RecordExchange) -> DataRecord | None:
+        own = task.record_of_run() if isinstance(task, RecordedTask) else None
+        exchange.offer(own)
+        record = exchange.fetch_if_other()
+        if own and record:
+            _check_fits_job(record, own, leader.place)
+            exchange.offer(record)
+        return record
+
+    return leader.call(lambda membership: agree(RecordExchange(membership.network, recipe)))
+
+
+def checksum_of(task: Task) -> str | None:
+    """Return what the learners of an elastic job have in common once they keep to one record."""
+    record = task.record_of_run() if isinstance(task, RecordedTask) else None
+    return record.checksum() if record else None
+
+
+def _check_fits_job(job: DataRecord, own: DataRecord, place: int) -> None:
+    changes = Changes.between(job, own)
+    is_changed = changes.gone | changes.relabelled
+    if changes.are_splits_given:  # else added samples move some others
+        is_changed |= changes.moved
+    differences = "; ".join(changes.describe(with_moved=changes.are_splits_given))
+    if are_many(is_changed.sum() + changes.estimated_replaced, len(is_changed)):
+        raise DataError(f"learner {place} has other data than the job: {differences}: {ADVICE}")
+    if differences:
+        say(f"warning: learner {place} keeps to the job's samples and labels, although its own differ: {differences}")
