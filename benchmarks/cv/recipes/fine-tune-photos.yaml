@@ -6,7 +6,7 @@ task: folder
 model: timm/resnet50.a1_in1k
 model_options:
   pretrained: true
-freeze_batch_norm: auto     # if a rank has fewer than 16 images
+freeze_batch_norm: auto     # if a rank has fewer than 16 images, or the training set fewer than 1,000
 data_options:
   pretrained_size: true     # 224 pixels for this model
   augment: true             # random crops and horizontal flips

@@ -6,7 +6,7 @@ task: cifar10
 model: timm/resnet18.a1_in1k
 model_options:
   pretrained: true
-freeze_batch_norm: auto     # if a rank has fewer than 16 images
+freeze_batch_norm: auto     # if a rank has fewer than 16 images, or the training set fewer than 1,000
 data_options:
   image_size: 64
   augment: false            # no image is seen twice

@@ -14,13 +14,16 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.task import Task, to_device
 
 MIN_SAMPLES = 8  # with fewer, the statistics are so noisy that a model learns much worse
-FREEZE_BELOW = 16  # samples, for "auto"
+# "auto" freezes if a rank has fewer samples at a time than this, or if the training set is smaller than that.
+FREEZE_BELOW = 16
+SMALL_TRAINING_SET = 1_000  # its few steps teach a model much more with the pretrained statistics (results/recipes.md)
 
 
 def settle(recipe: Recipe, task: Task, ranks: int) -> None:
     """Decide `freeze_batch_norm: auto`. Only weights that were trained before have statistics to keep."""
     if recipe.freeze_batch_norm == "auto":
-        recipe.freeze_batch_norm = task.pretrained and recipe.samples_at_once(ranks) < FREEZE_BELOW
+        has_few_samples = recipe.samples_at_once(ranks) < FREEZE_BELOW or task.samples < SMALL_TRAINING_SET
+        recipe.freeze_batch_norm = task.pretrained and has_few_samples
 
 
 def freeze(model: nn.Module) -> None:

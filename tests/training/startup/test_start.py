@@ -107,10 +107,13 @@ def test_batch_norm_gets_eight_samples_or_is_frozen_or_warns():
     assert batch_norm.remark(model, recipe, 4) is None
 
 
-@pytest.mark.parametrize(("ranks", "pretrained", "is_frozen"), [(2, True, False), (16, True, True), (16, False, False)])
-def test_few_photos_on_a_rank_freeze_pretrained_statistics_for_the_whole_run(tmp_path, ranks, pretrained, is_frozen):
+@pytest.mark.parametrize(
+    ("ranks", "samples", "pretrained", "is_frozen"),
+    [(2, 5000, True, False), (16, 5000, True, True), (1, 100, True, True), (16, 100, False, False)],
+)
+def test_few_photos_freeze_pretrained_statistics_for_the_whole_run(tmp_path, ranks, samples, pretrained, is_frozen):
     recipe = settled("--recipe fine-tune-photos", ranks)
-    batch_norm.settle(recipe, SimpleNamespace(pretrained=pretrained), ranks)
+    batch_norm.settle(recipe, SimpleNamespace(pretrained=pretrained, samples=samples), ranks)
     (tmp_path / "config.yaml").write_text(recipe.text())
     assert settled(f"--recipe fine-tune-photos --output {tmp_path} --resume", 4).freeze_batch_norm is is_frozen
 
