@@ -121,10 +121,12 @@ class OldNames(MetaPathFinder, Loader):
         if not name.startswith("benchmarks."):
             return ModuleSpec(name, self, loader_state=new_name)
         old = _path_in_our_benchmarks(name)
-        new = _path_in_our_benchmarks(new_name)
-        if old is None or new is None or _has_code(old):  # the module is the user's
+        if old is None or _has_code(old):  # the module is the user's
             return None
-        if not _has_code(new):  # no such module in a package that has moved
+        if not new_name.startswith("benchmarks."):  # it has moved into the library
+            return ModuleSpec(name, self, loader_state=new_name)
+        new = _path_in_our_benchmarks(new_name)
+        if new is None or not _has_code(new):  # no such module in a package that has moved
             return None
         # `python -m` needs these: it runs a package's __main__, and takes __file__ and sys.argv[0] from the origin
         is_package = new.is_dir()
