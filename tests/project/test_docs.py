@@ -151,8 +151,12 @@ def test_the_source_has_every_message_that_troubleshooting_quotes():
     assert quoted and not missing, "\n".join(missing)
 
 
-def test_the_changelog_begins_with_this_version():
-    assert re.findall(r"^## (\S+)", prose(REPOSITORY / "CHANGELOG.md"), re.MULTILINE)[0] == __version__
+def test_the_changelog_begins_with_this_version_and_dates_each_release():
+    headings = re.findall(r"^## (.*)", prose(REPOSITORY / "CHANGELOG.md"), re.MULTILINE)
+    if headings[0] == "Unreleased":
+        del headings[0]
+    assert headings[0].split()[0] == __version__
+    assert all(re.fullmatch(r"[\d.]+ \(\d{4}-\d\d-\d\d\)", heading) for heading in headings), headings
 
 
 def test_ci_runs_every_python_that_the_package_claims():
