@@ -22,6 +22,7 @@ class LateWindow:
         self.memory, self.late, self.flushes, self._windows = memory, [], 0, comm.windows
         comm.windows.append(self)
         self.Lock = self.Sync = lambda *_: None
+        self.Get_name = lambda: ""
 
     def Rput(self, data, rank, offset):  # noqa: N802
         self.late += [(rank, offset + i, byte) for i, byte in enumerate(data)]
@@ -47,8 +48,9 @@ def job(monkeypatch):
     monkeypatch.setitem(sys.modules, "mpi4py", SimpleNamespace(MPI=mpi))
     monkeypatch.setattr(packets, "MAX_SLOTS", 5)
     windows = []
-    learners = [Packets(SimpleNamespace(rank=rank, size=4, windows=windows), CAPACITY) for rank in range(4)]
-    return learners, windows
+    world = SimpleNamespace(windows=windows)
+    ranks = [SimpleNamespace(rank=rank, size=4, world=world, gather=lambda own, _: [own]) for rank in range(4)]
+    return [Packets(learners, CAPACITY) for learners in ranks], windows
 
 
 def payload(rank, step):

@@ -8,6 +8,7 @@ the same order. If a test depends only on what importing this project does, it s
 """
 
 import atexit
+import ctypes
 import gc
 import importlib.util
 import inspect
@@ -116,6 +117,9 @@ def _exit_fast() -> None:
             MPI.Finalize()
     sys.stdout.flush()
     sys.stderr.flush()
+    mpi = sys.modules.get("horovod_dpsgd.job.groups.mpi")  # a released version may have been loaded instead
+    if getattr(mpi, "is_teardown_skipped", bool)():
+        ctypes.CDLL(None).exit(status)  # an exit handler of the C library reports to the launcher
     os._exit(status)
 
 

@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 
+from horovod_dpsgd.gossip.transports import mpi_window
 from horovod_dpsgd.job.learners import Learners
 
 
@@ -18,10 +19,11 @@ class SharedCounter:
         from mpi4py import MPI
 
         self._learners = learners
-        self._window = MPI.Win.Allocate(8 if learners.rank == 0 else 0, 8, comm=learners.world)
-        self._window.Lock_all()
+        self._acquired = mpi_window.acquire(learners, 8 if learners.rank == 0 else 0, "counter")
+        self._window = self._acquired.handle
+        self._window.Lock(0, MPI.LOCK_SHARED, MPI.MODE_NOCHECK)  # it excludes nobody
         if learners.rank == 0:
-            # must live until the flush
+            # Both arrays must live until the flush
             value = np.array([first], np.int64)
             before = np.empty(1, np.int64)
             self._window.Fetch_and_op(value, before, 0, op=MPI.REPLACE)
@@ -46,5 +48,5 @@ class SharedCounter:
         return int(taken[0])
 
     def free(self) -> None:
-        self._window.Unlock_all()
-        self._window.Free()
+        self._window.Unlock(0)
+        self._acquired.release(self._learners)

@@ -2,7 +2,7 @@
 
 Over TCP, MPI transfers do not progress by themselves: both sides have to call the MPI library, which a learner does not
 do during forward and backward (pmodels/mpich#5565, open-mpi/ompi#9759). gloo's do, but can only be waited for, without
-a timeout or a warning. The thread runs only in jobs that need messages.
+a timeout or a warning. The thread is started only in jobs that need messages.
 """
 
 import threading
@@ -13,17 +13,21 @@ from concurrent.futures import Future
 
 from torch import Tensor
 
-from horovod_dpsgd.gossip.transports.messages import QUIET, GlooMessages, Job, MPIMessages, completion
+from horovod_dpsgd.gossip.transports.messages import QUIET, GlooMessages, Job, MPIMessages, completion, two_sided
 from horovod_dpsgd.gossip.transports.window import Window
-from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
+from horovod_dpsgd.system import threads
 
 AWAITED = 20e-6  # seconds between two polls while the learner does nothing but wait for a job
 
 
 class Pending:
-    """A job that was given to the progress engine. awaited: whether the learner waits for it, by calling `done`."""
+    """A job that was given to the progress engine.
+
+    Attributes:
+        awaited: Whether the learner waits for it, by calling `done`.
+    """
 
     def __init__(self, job: Job) -> None:
         self._job = job
@@ -54,18 +58,18 @@ class Pending:
 class ProgressEngine:
     """Runs jobs on a thread, which also lets MPI answer other learners' requests. Creating one is collective.
 
-    messages: what moves the weights, and is closed with the engine. The default is two-sided messages.
+    Args:
+        learners: The ranks that exchange weights.
+        messages: What moves the weights, and is closed with the engine. The default is two-sided messages.
     """
 
-    def __init__(self, learners: Learners, messages: MPIMessages | None = None) -> None:
+    def __init__(self, learners: Learners, messages: MPIMessages | GlooMessages | None = None) -> None:
         self._learners = learners
-        group = learners.group
-        self.messages = messages or (GlooMessages(group) if isinstance(group, TorchGroup) else MPIMessages(learners))
+        self.messages = messages or two_sided(learners)
         self._new: deque[Pending] = deque()
         self._wake = threading.Event()
         self._closing = False
-        self._thread = threading.Thread(target=self._run, name="horovod_dpsgd-progress", daemon=True)
-        self._thread.start()
+        self._has_ended = threads.run_in_background(self._run, "horovod_dpsgd-progress")
 
     def swap(
         self, message: Tensor, inboxes: Mapping[int, Tensor], step: int, ready: Callable[[], bool] = lambda: True
@@ -86,11 +90,11 @@ class ProgressEngine:
         return pending
 
     def close(self) -> None:
-        """Finish all jobs, then end the thread. Collective under MPI."""
+        """Finish all jobs, then release the thread. Collective under MPI."""
         self._closing = True
         self._wake.set()
         line = f"learner {self._learners.rank} waits for its last messages"
-        self._learners.wait_for(lambda: not self._thread.is_alive(), lambda: line)
+        self._learners.wait_for(self._has_ended.is_set, lambda: line)
         self.messages.close()
 
     def _run(self) -> None:
@@ -99,14 +103,23 @@ class ProgressEngine:
             while running or self._new or not self._closing:
                 while self._new:
                     running.append(self._new.popleft())
-                pauses = [pending.advance() for pending in running]
-                running = [pending for pending, pause in zip(running, pauses, strict=True) if pause is not None]
-                quiet = self.messages.progress()
-                longest = AWAITED if any(pending.awaited for pending in running) else quiet
+                pause = self._advance(running)
                 if running or not self._closing:
-                    self._pause(min([longest, *filter(None, pauses)]))
+                    self._pause(pause)
         except BaseException as error:  # without this thread other learners would wait forever
             abort(f"the progress engine failed: {type(error).__name__}: {error}")
+
+    def _advance(self, running: list[Pending]) -> float:
+        """Continue each job once, and remove those that have ended. Return the seconds until the next round."""
+        pauses = []
+        for pending in list(running):
+            pause = pending.advance()
+            if pause is None:
+                running.remove(pending)
+            else:
+                pauses.append(AWAITED if pending.awaited else pause)
+        pauses.append(self.messages.progress())
+        return min(pauses)
 
     def _pause(self, seconds: float) -> None:
         # Not a `get` with timeout of a SimpleQueue: with short timeouts it may never return (seen in Python 3.11)
@@ -120,4 +133,6 @@ def describe_route(window: Window, engine: ProgressEngine | None) -> str:
     """Return how weights travel in an exchange that has this shared memory and this engine."""
     if engine is None:
         return "shared memory"
-    return f"shared memory and {engine.messages.name}" if len(window.ranks) > 1 else engine.messages.name
+    if len(window.ranks) > 1:
+        return f"shared memory and {engine.messages.name}"
+    return engine.messages.name

@@ -40,25 +40,32 @@ class MPIMessages:
                 "training on more than one node needs MPI_THREAD_MULTIPLE: start MPI by mpi4py, or ask for that level"
             )
         self.world = learners.world.Dup()
+        self._never_matched = self.world.Irecv(bytearray(), source=self.world.rank)
 
     def swap(self, outgoing: Mapping[int, Tensor], incoming: Mapping[int, Tensor], tag: int) -> Job:
         """Start to send and to receive contiguous tensors of any size, by rank; return the job that completes it."""
         # Sending comes first: MPI's answer to the partner's request to send would queue behind these weights over TCP,
         # and the two directions would take turns
-        requests = [
-            start(part, rank, tag % TAGS)
-            for start, tensors in ((self.world.Isend, outgoing), (self.world.Irecv, incoming))
-            for rank, tensor in tensors.items()
-            for part in parts(tensor)
-        ]
+        requests = []
+        for rank, tensor in outgoing.items():
+            requests += [self.world.Isend(part, rank, tag % TAGS) for part in parts(tensor)]
+        for rank, tensor in incoming.items():
+            requests += [self.world.Irecv(part, rank, tag % TAGS) for part in parts(tensor)]
         return completion(all_done(requests))
 
     def progress(self) -> float:
         """Let the library move data; return the seconds after which it needs the next call."""
-        self.world.Iprobe()  # any call will do
+        self.poll()
         return QUIET
 
+    def poll(self) -> None:
+        """Enter MPI, so that it moves the data of all messages and windows."""
+        # Not Iprobe: with the pml ucx, only every hundredth call of it lets other learners' one-sided calls proceed
+        self._never_matched.Test()
+
     def close(self) -> None:
+        self._never_matched.Cancel()
+        self._never_matched.Wait()
         self.world.Free()
 
 
@@ -88,3 +95,10 @@ class GlooMessages:
 
     def close(self) -> None:
         """The connections belong to the group."""
+
+
+def two_sided(learners: Learners) -> MPIMessages | GlooMessages:
+    """Return messages by the library that connects the learners. Collective."""
+    if isinstance(learners.group, TorchGroup):
+        return GlooMessages(learners.group)
+    return MPIMessages(learners)

@@ -1,4 +1,4 @@
-"""One-sided MPI between nodes: a learner puts its weights into its partner's memory. Nobody but the partners waits.
+"""Send weights between nodes by one-sided MPI: a learner puts them into its partner's memory, and nobody else waits.
 
 A small message is one packet (see `packets`), which crosses the link once. For a large one, the slots and the copies of
 packets would cost more than they save. It goes straight into the partner's only inbox:
@@ -12,6 +12,7 @@ Weights are put rather than fetched, because with Open MPI 5.0.11 a Get sends th
 
 import functools
 import logging
+import math
 import os
 import re
 import time
@@ -34,7 +35,9 @@ from horovod_dpsgd.job.learners import Learners
 log = logging.getLogger(__name__)
 
 VARIABLE = "DPSGD_TRANSPORT"  # in the environment of rank 0
-TRANSPORTS = ONE_SIDED, MESSAGES = "one-sided", "messages"
+ONE_SIDED = "one-sided"
+MESSAGES = "messages"
+TRANSPORTS = (ONE_SIDED, MESSAGES)
 # Open MPI may abort the job: 4.1 when it creates a window over several nodes (open-mpi/ompi#11466), and versions
 # before 5.0.10 when a second thread puts under UCX (open-mpi/ompi#13347)
 TESTED_LIBRARIES = re.compile(r"Open MPI v5\.(?!0\.\d(?!\d))|MPICH Version:\s*[45]\.")
@@ -52,53 +55,98 @@ class _UseMessages(Exception):
 
 
 class OneSidedMessages(MPIMessages):
-    """Swaps weights by MPI_Put. Create it with `connect`. Closing it is collective.
+    """Swaps weights with other learners by MPI_Put. Create it with `connect`. Closing it is collective.
 
-    inboxes: `swap` receives only into these tensors, or parts of them.
-    largest: the bytes of the largest message of any learner.
+    Args:
+        learners: The ranks that may swap with each other.
+        like: A tensor with the size and dtype of this learner's inboxes.
+        count: The number of inboxes.
+        largest: The bytes of the largest message of any learner.
+        is_pinned: Whether a GPU reads the inboxes.
+
+    Attributes:
+        inboxes: `swap` receives only into these tensors, or parts of them.
+        component: The `osc` component of Open MPI that carries the Puts, or "".
     """
 
     name = "one-sided MPI"
 
     def __init__(self, learners: Learners, like: Tensor, count: int, largest: int, is_pinned: bool = False) -> None:
         super().__init__(learners)
-        stride = -(-max(1, like.nbytes) // CACHE_LINE) * CACHE_LINE
-        memory = torch.empty(count * stride, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
-        self.inboxes = [memory[i * stride :][: like.nbytes].view(like.dtype) for i in range(count)]
-        is_small = largest <= largest_payload(learners.size)
-        self._packets = Packets(self.world, largest if is_small else CACHE_LINE)
-        self._inbox_window = None if is_small else PutWindow(self.world, memory.numpy())
-        self._windows = [window for window in (self._packets.window, self._inbox_window) if window]
-        refusals = learners.gather([window.refusal for window in self._windows], "the start of the exchange")
-        if refusal := next(filter(None, chain(*refusals)), None):
-            self.world.Free()  # but not a window that only some learners have: freeing it is collective
-            raise _UseMessages(f"MPI refuses a window: {refusal}")
+        stride = math.ceil(max(1, like.nbytes) / CACHE_LINE) * CACHE_LINE
+        self._inbox_window: PutWindow | None = None
+        if largest <= largest_payload(learners.size):
+            self._packets = Packets(learners, largest)
+            self._windows = [self._packets.window]
+        else:
+            self._packets = Packets(learners, CACHE_LINE)
+            self._inbox_window = PutWindow(learners, count * stride, "pinned inboxes" if is_pinned else "inboxes")
+            self._windows = [self._packets.window, self._inbox_window]
+        self._check_windows(learners)
+        self.component = self._packets.window.component
+
+        if self._inbox_window:
+            memory = torch.from_numpy(self._inbox_window.memory)
+        else:
+            memory = torch.empty(count * stride, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
+        starts = range(0, count * stride, stride)
+        self.inboxes = [memory[start : start + like.nbytes].view(like.dtype) for start in starts]
+
+    def _check_windows(self, learners: Learners) -> None:
+        """Return when all learners have their windows. Raises _UseMessages, on all, if MPI has refused one."""
+        own = [window.refusal for window in self._windows if window.refusal]
+        refusals = list(chain.from_iterable(learners.gather(own, "the start of the exchange")))
+        if refusals:
+            super().close()  # but not a window that only some learners have: freeing it is collective
+            raise _UseMessages(f"MPI refuses a window: {refusals[0]}")
 
     def swap(self, outgoing: Mapping[int, Tensor], incoming: Mapping[int, Tensor], tag: int) -> Job:
-        """Return the job that swaps tensors of equal size with other learners, by rank. tag: the step."""
-        jobs = [self._swap_with(rank, _bytes(outgoing[rank]), _bytes(inbox), tag) for rank, inbox in incoming.items()]
-        while jobs := [job for job in jobs if next(job, None) is not None]:
-            yield MOVING
-            self.world.Iprobe()  # polling the window is no call that lets MPI write to it
+        """Return the job that swaps tensors of equal size with other learners.
 
-    def _swap_with(self, rank: int, weights: np.ndarray, inbox: np.ndarray, step: int) -> Job:
-        if (window := self._inbox_window) is None:
-            inbox[:] = yield from self._packets.swap(weights, rank, step)
-            return
+        Args:
+            outgoing: What to send, by the rank of its receiver.
+            incoming: Where to receive, by the same ranks.
+            tag: The step.
+        """
+        swap_with = self._swap_in_place if self._inbox_window else self._swap_packets
+        jobs = [swap_with(rank, _bytes(outgoing[rank]), _bytes(inbox), tag) for rank, inbox in incoming.items()]
+        while True:
+            jobs = [job for job in jobs if next(job, None) is not None]  # advances each job, and keeps the unfinished
+            if not jobs:
+                return
+            yield MOVING
+            self.poll()  # reading the window is no call that lets MPI write to it
+
+    def _swap_packets(self, rank: int, weights: np.ndarray, inbox: np.ndarray, step: int) -> Job:
+        """Swap small weights as one packet."""
+        inbox[:] = yield from self._packets.swap(weights, rank, step)
+
+    def _swap_in_place(self, rank: int, weights: np.ndarray, inbox: np.ndarray, step: int) -> Job:
+        """Swap large weights by the three steps of the module's docstring."""
+        window = self._inbox_window
+        assert window is not None
         window.sync()
-        place = np.array([inbox.ctypes.data - window.memory.ctypes.data, len(inbox)], np.int64)
-        its_place = yield from self._packets.swap(place.view(np.uint8), rank, step)
+        own_offset = inbox.ctypes.data - window.memory.ctypes.data
+        own_place = np.array([own_offset, len(inbox)], np.int64)
+        its_place = yield from self._packets.swap(own_place.view(np.uint8), rank, step)
         offset, nbytes = its_place.view(np.int64).tolist()
         if nbytes != len(weights):
             raise RuntimeError(f"learner {rank} expects {nbytes} bytes of weights, not {len(weights)}")
+
         yield from window.put(weights, rank, offset)
         yield from window.flush(rank)
+
         yield from self._packets.swap(np.empty(0, np.uint8), rank, step)
         window.sync()
 
     def progress(self) -> float:
-        """A swap ends when the partner's packet is here. This learner's own may still have to leave."""
-        return MOVING if self._packets.window.progress() else super().progress()
+        """Let MPI move data, and return the seconds until the next call.
+
+        A swap ends when the partner's packet is here, so this learner's own may still have to leave.
+        """
+        if self._packets.window.progress():
+            return MOVING
+        return super().progress()
 
     def close(self) -> None:
         for window in self._windows:
@@ -114,7 +162,8 @@ def _bytes(tensor: Tensor) -> np.ndarray:
 def chosen(learners: Learners) -> str:
     """Return the transport that rank 0's environment asks for, or else the default for this MPI library. Collective.
 
-    Raises MachineError if the variable names no transport.
+    Raises:
+        MachineError: If the variable names no transport.
     """
     default = ONE_SIDED if TESTED_LIBRARIES.match(learners.group.name) else MESSAGES
     name: str = learners.broadcast(os.environ.get(VARIABLE) or default)
@@ -135,14 +184,19 @@ def choosing(transport: str) -> Iterator[None]:
 
 
 def connect(learners: Learners, like: Tensor, count: int, is_pinned: bool = False) -> OneSidedMessages | None:
-    """Return one-sided messages with `count` inboxes for tensors `like` this one. Collective.
+    """Return one-sided messages, or None on all learners if they are to use two-sided ones. Collective.
 
-    Returns None, on all learners, if they are to use two-sided messages. is_pinned: whether a GPU reads the inboxes.
+    Args:
+        learners: The ranks that may swap with each other.
+        like: A tensor with the size and dtype of this learner's inboxes.
+        count: The number of inboxes.
+        is_pinned: Whether a GPU reads the inboxes.
     """
     if not learners.group.uses_mpi or chosen(learners) == MESSAGES:
         return None
     own = like.nbytes, openmpi.may_divide_messages(), bool(os.environ.get(VARIABLE))
-    sizes, have_several_networks, have_chosen = zip(*learners.gather(own, "the start of the exchange"), strict=True)
+    everyone = learners.gather(own, "the start of the exchange")
+    sizes, have_several_networks, have_chosen = zip(*everyone, strict=True)
     try:
         if any(have_several_networks) and not have_chosen[0]:
             _compare_with_messages(learners, min(max(sizes), TRIAL_BYTES))
@@ -157,6 +211,9 @@ def _compare_with_messages(learners: Learners, nbytes: int) -> None:
     """Time both transports. Raises _UseMessages, on all learners, if Put is too slow."""
     message = torch.zeros(nbytes, dtype=torch.uint8, device="cpu")
     puts = OneSidedMessages(learners, message, 1, nbytes)
+    if puts.component == "ucx":  # which chooses and combines networks by itself
+        puts.close()
+        return
     by_puts, by_messages = _swap_seconds(learners, [puts, MPIMessages(learners)], message, puts.inboxes[0])
     if by_puts > TOLERATED_SLOWDOWN * by_messages + TIMING_NOISE:
         raise _UseMessages(
@@ -166,23 +223,31 @@ def _compare_with_messages(learners: Learners, nbytes: int) -> None:
 
 
 def _swap_seconds(learners: Learners, transports: list[MPIMessages], message: Tensor, inbox: Tensor) -> list[float]:
-    """Return each transport's best time of a few swaps between the first learners of pairs of nodes, and close it.
+    """Return each transport's best time of a few swaps between nodes, and close the transports.
 
     They take turns, because they share connections, which become faster with use.
     """
-    other_node = learners.node_of[learners.rank] ^ 1
-    has_partner = learners.local_rank == 0 and other_node < learners.nodes
-    inboxes = {learners.node_of.index(other_node): inbox} if has_partner else {}
+    inboxes = dict.fromkeys(trial_partners(learners), inbox)
     engines = [ProgressEngine(learners, transport) for transport in transports]
     seconds = np.empty((TRIAL_SWAPS, len(engines)))
-    for step, index in np.ndindex(seconds.shape):
-        start = time.perf_counter()
-        learners.wait_until(engines[index].swap(message, inboxes, step).done, "the choice of a transport")
-        seconds[step, index] = time.perf_counter() - start
+    for step in range(TRIAL_SWAPS):
+        for index, engine in enumerate(engines):
+            start = time.perf_counter()
+            swap = engine.swap(message, inboxes, step)
+            learners.wait_until(swap.done, "the choice of a transport")
+            seconds[step, index] = time.perf_counter() - start
     slowest = np.max(learners.gather(seconds, "the choice of a transport"), axis=0)
     for engine in engines:
         engine.close()
     return list(slowest.min(axis=0))
+
+
+def trial_partners(learners: Learners) -> list[int]:
+    """Return this learner's partner in a trial of the network, if it has one: the first learners of nodes pair up."""
+    other_node = learners.node_of[learners.rank] ^ 1
+    if learners.local_rank == 0 and other_node < learners.nodes:
+        return [learners.node_of.index(other_node)]
+    return []
 
 
 _warn_once = functools.cache(log.warning)

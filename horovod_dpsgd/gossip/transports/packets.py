@@ -1,4 +1,4 @@
-"""Two learners swap small packets by Put in one crossing of the link: with no invitation and no acknowledgement.
+"""Swap small packets by Put in one crossing of the link, with no invitation and no acknowledgement.
 
 The receiver sees for itself when a packet is whole. MPI's unified memory model lets the bytes of a Put appear in any
 order, but a byte that has appeared stays. They replace zeros, so sums over a slot can only grow. A packet ends with a
@@ -14,21 +14,15 @@ Flush can take a round trip, so only every F-th packet is preceded by one:
     the sender gets that, and may put n + 2 into the cleared slot
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Generator
-from typing import TYPE_CHECKING
 
 import numpy as np
 
 from horovod_dpsgd.gossip.transports.messages import MOVING
 from horovod_dpsgd.gossip.transports.put_window import PutWindow
+from horovod_dpsgd.job.learners import Learners
 
-if TYPE_CHECKING:
-    from mpi4py import MPI
-
-# of a ring
 MIN_SLOTS = 4
 MAX_SLOTS = 18
 MAX_WINDOW_BYTES = 2**27
@@ -38,32 +32,43 @@ TRAILER = np.dtype([("step", np.int64), ("nbytes", np.int64), ("seal", np.uint64
 
 
 def largest_payload(learners: int) -> int:
+    """Return the bytes that a packet can hold in a job of this many learners."""
     return min(MAX_PAYLOAD_BYTES, MAX_WINDOW_BYTES // (MIN_SLOTS * learners))
 
 
 class Packets:
-    """Slots for payloads of up to `capacity` bytes, which is equal on all learners. Creating them is collective."""
+    """Swaps small payloads with other learners, through rings of slots in a window. Creating it is collective.
 
-    def __init__(self, world: MPI.Intracomm, capacity: int) -> None:
-        self._rank = world.rank
+    Args:
+        learners: The ranks that may swap with each other.
+        capacity: The bytes of the largest payload. It must be equal on all learners.
+    """
+
+    def __init__(self, learners: Learners, capacity: int) -> None:
+        self._rank = learners.rank
         self._slot_bytes = _packet_bytes(capacity)
-        fitting = MAX_WINDOW_BYTES // (world.size * self._slot_bytes)
+        fitting = MAX_WINDOW_BYTES // (learners.size * self._slot_bytes)
         self._slots = min(max(fitting, MIN_SLOTS), MAX_SLOTS)
-        self.window = PutWindow(world, np.zeros(world.size * self._slots * self._slot_bytes, np.uint8))
+        self.window = PutWindow(learners, learners.size * self._slots * self._slot_bytes, "packets")
         self._swapped: Counter[int] = Counter()  # by rank. Not the step, which a restarted exchange repeats
 
     def swap(self, payload: np.ndarray, rank: int, step: int) -> Generator[float, None, np.ndarray]:
-        """A job that sends a copy of some bytes to a learner, and returns that one's, valid until their next swap.
+        """Return a job that sends a copy of some bytes to a learner, and returns that learner's bytes.
 
-        Raises RuntimeError if the two differ in their step, or in the number of bytes.
+        They are valid until the next swap of the same two learners.
+
+        Raises:
+            RuntimeError: If the two differ in their step, or in the number of bytes.
         """
-        number = self._swapped[rank]
         window = self.window
+        number = self._swapped[rank]
         packet = _sealed(payload, step)
         if number % (self._slots - 2) == 0:
             yield from window.flush(rank)
         # At the end of the slot, so that the trailer has a fixed place
-        yield from window.put(packet, rank, self._slot(self._rank, number).stop - len(packet))
+        offset = self._slot(self._rank, number).stop - len(packet)
+        yield from window.put(packet, rank, offset)
+
         slot = window.memory[self._slot(rank, number)]
         while not _is_whole(slot):
             yield MOVING
@@ -71,10 +76,12 @@ class Packets:
         window.memory[self._slot(rank, number + 2)] = 0
         window.sync()
         self._swapped[rank] += 1
+
         its_step, nbytes, _ = _trailer(slot).item()
         if (its_step, nbytes) != (step, len(payload)):
             raise RuntimeError(f"learner {rank} sent {nbytes} bytes for step {its_step}, not {len(payload)} for {step}")
-        return slot[-len(packet) :][:nbytes]
+        its_packet = slot[-len(packet) :]
+        return its_packet[:nbytes]
 
     def _slot(self, sender: int, number: int) -> slice:
         """Return the place of a packet in the window."""

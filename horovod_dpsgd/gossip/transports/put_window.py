@@ -1,18 +1,14 @@
-"""An MPI window that learners on other nodes put into, and the Puts of this learner that are not yet complete."""
-
-from __future__ import annotations
+"""Write into the memory of learners on other nodes by MPI_Put, without blocking, and track when it has arrived."""
 
 import time
 from collections import deque
-from typing import TYPE_CHECKING
 
 import numpy as np
 
+from horovod_dpsgd.gossip.transports import mpi_window
 from horovod_dpsgd.gossip.transports.messages import Job, completion
 from horovod_dpsgd.job.groups import openmpi
-
-if TYPE_CHECKING:
-    from mpi4py import MPI
+from horovod_dpsgd.job.learners import Learners
 
 # Over TCP, Open MPI copies all that is put into buffers of its own, and keeps them: one Put would cost a copy of the
 # model. Linux's TCP has at most 4 MB in flight anyway
@@ -23,32 +19,47 @@ FLUSH_AFTER = 2.0  # seconds
 
 
 class PutWindow:
-    """Exposes `memory`, an array of bytes, to the learners of `world`. Creating and freeing it is collective.
+    """Memory that the other learners can write to by MPI_Put. Creating and freeing it is collective.
 
-    refusal: why MPI provides no usable window, or "".
+    Args:
+        learners: The ranks that have access.
+        nbytes: The size of this learner's memory.
+        purpose: What the memory is for.
+
+    Attributes:
+        memory: This learner's bytes, which are zeros at first.
+        refusal: Why MPI provides no usable window, or "".
+        component: The `osc` component of Open MPI that serves the window, or "".
     """
 
-    def __init__(self, world: MPI.Intracomm, memory: np.ndarray) -> None:
+    def __init__(self, learners: Learners, nbytes: int, purpose: mpi_window.Purpose) -> None:
         from mpi4py import MPI
 
-        self.memory = memory
+        self._learners = learners
         self._requests: dict[int, deque[MPI.Request]] = {}  # by locked rank. mpi4py keeps their buffers alive
         self._unflushed: dict[int, float] = {}  # by rank: the time of the last Put
+        self.refusal = ""
         try:
-            # Not Win.Allocate, for which Open MPI takes room in /dev/shm, and which cannot pin memory for a GPU
-            self._window = MPI.Win.Create(memory, comm=world)
+            self._acquired = mpi_window.acquire(learners, nbytes, purpose)
         except MPI.Exception as error:
             self.refusal = str(error)
             return
-        self._lock(world.rank)
-        self.refusal = "" if self._window.model == MPI.WIN_UNIFIED else "a learner cannot poll its own window"
+        self._window = self._acquired.handle
+        self.memory = self._acquired.memory[:nbytes]
+        self.component = mpi_window.component_of(self._window)
+        self._lock(learners.rank)
+        self.sync()
+        if self._window.model != MPI.WIN_UNIFIED:
+            self.refusal = "a learner cannot poll its own window"
 
     def put(self, data: np.ndarray, rank: int, offset: int) -> Job:
         """Start to put bytes into a learner's memory. They must not be changed until `flush` has ended."""
         self._lock(rank)
         for start in range(0, len(data), PIECE_BYTES):
             yield from completion(lambda: self._in_flight(rank) < PIECES_IN_FLIGHT)
-            self._requests[rank].append(self._window.Rput(data[start : start + PIECE_BYTES], rank, offset + start))
+            piece = data[start : start + PIECE_BYTES]
+            request = self._window.Rput(piece, rank, offset + start)
+            self._requests[rank].append(request)
             self._unflushed[rank] = time.monotonic()
 
     def flush(self, rank: int) -> Job:
@@ -71,14 +82,16 @@ class PutWindow:
         self._window.Sync()
 
     def free(self) -> None:
+        """Complete this learner's Puts, and give up the memory. Collective."""
         for rank, requests in self._requests.items():
             for request in requests:
                 request.Wait()
             self._window.Unlock(rank)
-        self._window.Free()
-        del self.memory  # a closed exchange may live on
+        self._acquired.release(self._learners)
+        del self.memory, self._acquired  # a closed exchange may live on
 
     def _in_flight(self, rank: int) -> int:
+        """Return the number of Puts to a learner whose data MPI still needs."""
         requests = self._requests.get(rank, deque())
         while requests and requests[0].Test():
             requests.popleft()

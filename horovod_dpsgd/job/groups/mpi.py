@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import copy
+import functools
 import logging
 import os
 from collections.abc import Sequence
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, NoReturn, cast
 
 import numpy as np
@@ -41,7 +41,7 @@ def parts(tensor: Tensor) -> list[np.ndarray]:
 
 def all_done(requests: Sequence[MPI.Request], buffers: Sequence[object] = ()) -> Done:
     """Return a test of all requests. It keeps `buffers` alive: mpi4py does not for collective operations."""
-    return partial(lambda _kept: all(request.Test() for request in requests), buffers)
+    return functools.partial(lambda _kept: all(request.Test() for request in requests), buffers)
 
 
 class MPIMailbox(Mailbox):
@@ -198,4 +198,23 @@ def _keep_running() -> None:
 
     with suppress(NotImplementedError):  # MPI has no sessions: then dpsgd.init() has to come before hvd.init()
         _sessions.append(MPI.Session.Init())
-        processes.at_orderly_exit(_sessions[0].Finalize)
+        processes.at_orderly_exit(_end_session)
+
+
+def _end_session() -> None:
+    if not is_teardown_skipped():
+        _sessions[0].Finalize()
+
+
+@functools.cache
+def skip_teardown() -> bool:
+    """Let Open MPI leave its windows and connections to the operating system at exit. Return whether it can.
+
+    MPI_Finalize frees nothing while a session is open, so ours is never ended. But then it does not tell the launcher
+    that this rank has finished either, so that is done separately.
+    """
+    return bool(_sessions) and openmpi.report_to_launcher_at_exit()
+
+
+def is_teardown_skipped() -> bool:
+    return skip_teardown.cache_info().currsize > 0 and skip_teardown()

@@ -18,6 +18,7 @@ from horovod_dpsgd.system import interfaces, mpirun_route, network, processes
 PREFIX = "OMPI_MCA_"
 LATENCY = "btl_tcp_latency"
 FRAGMENT_SIZE = "btl_tcp_max_send_size"
+PMLS = ("ucx", "cm", "ob1")
 DEFAULT_LATENCY = 100
 KIND_LATENCY = 100  # between two kinds of interface: more than any difference of speed adds
 MUCH_SLOWER = 4  # times. Messages lose at most a fifth of their bandwidth without such an interface
@@ -83,6 +84,12 @@ def may_divide_messages() -> bool:
     return len(set(_latencies)) < len(_latencies)
 
 
+def selected_pml() -> str:
+    """Return the component that carries messages, such as "ob1" or "ucx", or "" if it is unknown."""
+    with _tools() as mpi:  # only the selected component keeps its variables
+        return next((name for name in PMLS if _read(mpi, f"pml_{name}_priority") is not None), "")
+
+
 def silence_ucx() -> None:
     """Turn off a message of Open MPI 5 that is not an error: without InfiniBand it reports UCX unused for every window.
 
@@ -93,6 +100,20 @@ def silence_ucx() -> None:
         if _read(mpi, name) == 0:
             with _handle(mpi, name) as handle:
                 mpi.MPI_T_cvar_write(handle, ctypes.byref(ctypes.c_int(-1)))
+
+
+def report_to_launcher_at_exit() -> bool:
+    """Call PMIx_Finalize when this process exits, without which mpirun takes it for failed. Return whether it will.
+
+    It must follow MPI_Finalize, which mpi4py calls after Python has ended. So it is an exit handler of the C library.
+    """
+    from mpi4py import MPI
+
+    finalize = getattr(ctypes.CDLL(MPI.__file__), "PMIx_Finalize", None)
+    if finalize is None:
+        return False
+    register = getattr(ctypes.CDLL(None), "__cxa_atexit")  # passes an argument, here a null array of options
+    return bool(register(finalize, None, None) == 0)
 
 
 @contextmanager
