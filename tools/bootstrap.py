@@ -47,6 +47,8 @@ OPENMPI_SETTINGS = {
     "openmpi-mca-params.conf": """
 # horovod_dpsgd: learners on other hosts find the same python; sshd's bare PATH has the system's
 mca_base_env_list = PATH
+# horovod_dpsgd: UCX's manual says to turn this component off, because it can corrupt data
+btl = ^uct
 """,
     "prte-mca-params.conf": """
 # horovod_dpsgd: a learner has several threads (torch's, Horovod's, ours); bind them to no core, as horovodrun

@@ -29,6 +29,7 @@ from horovod_dpsgd.job.groups.mpi import MPIGroup
 from horovod_dpsgd.job.hardware import use_device, use_threads
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
+from horovod_dpsgd.system import rdma
 from horovod_dpsgd.system.processes import environment_rank, is_elastic
 from horovod_dpsgd.system.tcp import SLOW_START_ADVICE
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, bytes_of, count
@@ -36,7 +37,6 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, bytes_
 DEFAULT_MODEL = "507MB"  # VGG11, the largest of the paper's
 EXCHANGED = bytes_of("256MB")  # at most: enough to measure a bandwidth
 TRAINED = bytes_of("16MB")  # few enough for many steps over a slow link, and again on the CPU
-RDMA_DEVICES = ("/sys/class/infiniband", "/sys/class/cxi")
 
 
 def arguments() -> argparse.Namespace:
@@ -127,14 +127,15 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     from mpi4py import MPI
 
     library = MPI.Get_library_version()
-    rdma = any(map(os.path.exists, RDMA_DEVICES))
+    has_rdma = all(learners.gather(rdma.active_cards()))
     levels = {MPI.THREAD_SINGLE: "single", MPI.THREAD_FUNNELED: "funneled", MPI.THREAD_SERIALIZED: "serialized"}
     level = levels.get(MPI.Query_thread(), "multiple")
     use_threads(learners)
     if args.pretend_nodes:
         learners = describe(MPIGroup(learners.world, MPI.COMM_SELF.Dup()))
         report.add(Finding("warn", "nodes", "each learner is treated as a node, because of --pretend-nodes"))
-    about_library = library, learners.nodes, level == "multiple", os.environ.get("OMPI_MCA_osc"), rdma  # noqa: SIM112
+    osc = os.environ.get("OMPI_MCA_osc")  # noqa: SIM112
+    about_library = library, learners.nodes, level == "multiple", osc, has_rdma
     report.add(findings.judge_library(*about_library), findings.judge_threads(level, learners.nodes))
     if report.failed:
         report.add(Finding("skip", "window", "skipped, with the checks that need it: see the failure above"))
@@ -149,7 +150,7 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     report.add(learners.broadcast(probes.check_horovod() if learners.rank == 0 else None))
     env = [name for name in ("PATH", "PYTHONPATH") if name in os.environ]
     cores = max(1, int(findings.cores_a_learner(everyone)))
-    report.say(findings.flags(library, learners.hosts, cores, env, rdma, os.geteuid() == 0))
+    report.say(findings.flags(library, learners.hosts, cores, env, has_rdma, os.geteuid() == 0))
 
 
 def try_window_and_message(learners: Learners, args: argparse.Namespace, report: Report) -> None:

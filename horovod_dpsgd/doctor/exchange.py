@@ -8,13 +8,14 @@ from torch import nn
 
 from horovod_dpsgd import gossip, topology
 from horovod_dpsgd.doctor.findings import OTHER_TRANSPORT, Finding, human
-from horovod_dpsgd.gossip.transports import one_sided
+from horovod_dpsgd.gossip.transports import network_trial, one_sided
 from horovod_dpsgd.gossip.transports.one_sided import MESSAGES, ONE_SIDED
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
 STEPS = 6
 TOLERANCE = 1e-5
+NETWORK = "network"  # the title of a finding
 
 
 def check_exchange(learners: Learners, nbytes: int, device: str) -> list[Finding]:
@@ -33,23 +34,39 @@ def check_exchange(learners: Learners, nbytes: int, device: str) -> list[Finding
         seconds.append(_timed_step(exchange))
         factors = torch.from_numpy(graph.matrix(step)) @ factors
     peak = torch.cuda.max_memory_allocated() - before if device == "cuda" else None
+    network = None
+    if exchange.messages and learners.nodes > 1:
+        network = network_trial.find(learners, exchange.messages)
     exchange.close()
     expected = pattern * float(factors[learners.rank])
     errors = learners.gather(float((parameters.parameters[0].detach() - expected).abs().max()))
-    if wrong := [rank for rank, error in enumerate(errors) if not error <= TOLERANCE]:
+    wrong = [rank for rank, error in enumerate(errors) if not error <= TOLERANCE]
+    if wrong:
         return [Finding("FAIL", "exchange", f"by {_way(exchange)}: the weights of learners {wrong} differ from eq. 2")]
+
     slowest = max(learners.gather(statistics.median(seconds)))
     size = parameters.nbytes
-    advice = ""
-    if isinstance(exchange, gossip.HostMemoryExchange):
-        advice = "NCCL needs torchrun, and a GPU for each learner" if device == "cuda" else exchange.window.problem
-    verdict = f"by {_way(exchange)}: {STEPS} steps equal eq. 2"
     memory = f"{peak / size:.2f} times the weights, on the GPU" if peak else "about 2 times the weights, by design"
-    return [
-        Finding("warn" if advice else "ok", "exchange", f"{verdict}; {advice}" if advice else verdict),
+    found = [
+        _judge_route(exchange),
         Finding("ok", "bandwidth", f"{human(size / slowest)}/s each way: {human(size)} in {1e3 * slowest:.3g} ms"),
         Finding("ok", "extra memory", memory),
     ]
+    if network and network.warning:
+        found.append(Finding("warn", NETWORK, f"{network.description}; {network.warning}"))
+    elif network:
+        found.append(Finding("ok", NETWORK, network.description))
+    return found
+
+
+def _judge_route(exchange: gossip.Exchange) -> Finding:
+    """Report an exchange whose result was right, with a warning if there is a faster route."""
+    verdict = f"by {_way(exchange)}: {STEPS} steps equal eq. 2"
+    if _is_staged(exchange):
+        return Finding("warn", "exchange", f"{verdict}; NCCL needs torchrun, and a GPU for each learner")
+    if isinstance(exchange, gossip.HostMemoryExchange) and exchange.window.problem:
+        return Finding("warn", "exchange", f"{verdict}; {exchange.window.problem}")
+    return Finding("ok", "exchange", verdict)
 
 
 def check_other_transport(learners: Learners, nbytes: int, device: str) -> list[Finding]:
@@ -59,9 +76,11 @@ def check_other_transport(learners: Learners, nbytes: int, device: str) -> list[
     if other == ONE_SIDED and not one_sided.TESTED_LIBRARIES.match(learners.group.name):
         return [Finding("skip", OTHER_TRANSPORT, f"one-sided calls may abort with this MPI: set {setting} to try them")]
     with one_sided.choosing(other):
-        verdict, *figures = check_exchange(learners, nbytes, device)
-    detail = "; ".join(finding.detail for finding in [verdict, *figures[:1]])
-    return [Finding("ok" if verdict.level == "ok" else "warn", OTHER_TRANSPORT, f"with {setting}, {detail}")]
+        found = check_exchange(learners, nbytes, device)
+    shown = [finding for finding in found if finding.title in ("exchange", "bandwidth", NETWORK)]
+    detail = "; ".join(finding.detail for finding in shown)
+    level = "ok" if all(finding.level == "ok" for finding in shown) else "warn"
+    return [Finding(level, OTHER_TRANSPORT, f"with {setting}, {detail}")]
 
 
 def _timed_step(exchange: gossip.Exchange) -> float:
@@ -76,6 +95,12 @@ def _timed_step(exchange: gossip.Exchange) -> float:
     return time.perf_counter() - start
 
 
+def _is_staged(exchange: gossip.Exchange) -> bool:
+    """Return whether weights on a GPU pass through host memory."""
+    return isinstance(exchange, gossip.HostMemoryExchange) and exchange.parameters.device.type == "cuda"
+
+
 def _way(exchange: gossip.Exchange) -> str:
-    is_staged = isinstance(exchange, gossip.HostMemoryExchange) and exchange.parameters.device.type == "cuda"
-    return exchange.route + " through host memory" * is_staged
+    if _is_staged(exchange):
+        return f"{exchange.route} through host memory"
+    return exchange.route

@@ -13,6 +13,7 @@ WORLD_WINDOW = "AD-PSGD window"
 OTHER_TRANSPORT = "other transport"
 # Open MPI's parameters. osc/rdma is far faster than osc/ucx (open-mpi/ompi#10573), but in version 4 only UCX works
 OVER_TCP = {"pml": "ob1", "osc": "^ucx"}
+OVER_RDMA = {"btl": "^uct"}  # as UCX's manual asks. Open MPI chooses the pml for the card by itself
 OVER_TCP_BEFORE_5 = {"osc": "sm,ucx", "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
 
 
@@ -194,31 +195,49 @@ def places(hosts: Mapping[str, int]) -> str:
 def flags(library: str, hosts: Sequence[str], cores: int, env: Collection[str], rdma: bool, root: bool) -> str:
     """Return the commands that start a job with the same placement as this one, and hints.
 
-    hosts: the host of each learner; cores: per learner; env: names of the variables that the other hosts need.
+    Args:
+        library: The result of MPI_Get_library_version.
+        hosts: The host of each learner.
+        cores: The cores of each learner.
+        env: The names of the variables that the other hosts need.
+        rdma: Whether all hosts have an RDMA card.
+        root: Whether the user is root.
     """
     family, numbers, _ = _numbered(library)
     slots = Counter(hosts)
     n = len(hosts)
-    is_open_mpi = family == "Open MPI"
-    several_hosts = len(slots) > 1
-    on = places(slots) if several_hosts else f"localhost:{n}"
-    where, nodefile, plugin = (f"-H {on}", "--hostfile", "pmix") if is_open_mpi else (f"-hosts {on}", "-f", "pmi2")
-    options = ["--bind-to none --map-by slot", *["--allow-run-as-root"] * root] if is_open_mpi else []
+    on = places(slots) if len(slots) > 1 else f"localhost:{n}"
+    if family == "Open MPI":
+        where = f"-H {on}"
+        nodefile = "--hostfile"
+        plugin = "pmix"
+        options = ["--bind-to none --map-by slot"]
+        if root:
+            options.append("--allow-run-as-root")
+    else:
+        where = f"-hosts {on}"
+        nodefile = "-f"
+        plugin = "pmi2"
+        options = []
     hints = [
         f"Slurm: srun needs its plugin {plugin} (srun --mpi=list names it); mpirun in a batch script needs no {where}.",
         f'PBS (not tried there): mpirun with {nodefile} "$PBS_NODEFILE" instead of {where}.',
         "Apptainer (not tried): `apptainer exec IMAGE` before python, with the same MPI in the image as outside.",
     ]
-    mca = exported = ""
-    if is_open_mpi and several_hosts:
+    arguments = ""  # of horovodrun
+    exported = ""  # before srun
+    if family == "Open MPI" and len(slots) > 1:
         hints.append("Software from environment modules: add -x LD_LIBRARY_PATH to mpirun.")
-        if not rdma:
+        if rdma:
+            parameters = OVER_RDMA
+            hints.append("Mellanox cards: --mca pml ucx insists on UCX, and -x UCX_NET_DEVICES=mlx5_0:1 picks a port.")
+        else:
+            parameters = OVER_TCP if numbers >= (5,) else OVER_TCP_BEFORE_5
             hints.append("Hosts on several networks: add --mca btl_tcp_if_include NETWORK/BITS.")
-            parameters = (OVER_TCP if numbers >= (5,) else OVER_TCP_BEFORE_5).items()
-            mca = " ".join(f"--mca {name} {value}" for name, value in parameters)
-            exported = "".join(f"OMPI_MCA_{name}={value} " for name, value in parameters)
-        options += filter(None, [mca, *(f"-x {name}" for name in env)])
-    arguments = mca and f' --mpi-args="{mca}"'
+        mca = " ".join(f"--mca {name} {value}" for name, value in parameters.items())
+        options += [mca, *(f"-x {name}" for name in env)]
+        arguments = f' --mpi-args="{mca}"'
+        exported = "".join(f"OMPI_MCA_{name}={value} " for name, value in parameters.items())
     commands = [
         f"  mpirun -np {n} {' '.join([where, *options])} python TRAIN.py",
         f"  horovodrun -np {n} -H {on}{arguments} python TRAIN.py",

@@ -27,6 +27,7 @@ from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.on_gpu import SAMPLE, GPUMixer
 from horovod_dpsgd.gossip.rounding import Rounding
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.messages import GlooMessages, MPIMessages
 from horovod_dpsgd.gossip.transports.staging import Staging
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.learners import Learners
@@ -87,6 +88,11 @@ class Exchange(ABC):
     def compressed(self) -> bool:
         """Whether messages hold less than the weights do."""
         return not self.codec.is_whole or self.codec.dtype.itemsize < self.parameters.dtype.itemsize
+
+    @property
+    def messages(self) -> MPIMessages | GlooMessages | None:
+        """What carries the weights between nodes in host memory, if anything does."""
+        return self._engine.messages if self._engine else None
 
     def restart(self, step: int) -> None:
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""

@@ -21,6 +21,7 @@ IFLA_MASTER = 10
 IFLA_LINKINFO = 18
 IFLA_INFO_KIND = 1
 TUNNELS = {"tun", "wireguard", "ovpn", "ovpn-dco", "vxlan", "geneve", "gre", "gretap", "ipip", "sit", "vti", "xfrm"}
+LINK_LOCAL = "169.254."  # a server's management controller offers a USB port with the same such address on every host
 TUN_DEFAULT_SPEEDS = (10, 10_000)  # Mbit/s, of older and newer kernels. Any other speed has been set on purpose
 
 
@@ -46,7 +47,13 @@ class Interface(NamedTuple):
 
 def with_addresses() -> dict[str, Interface]:
     """Return the interfaces that have an IPv4 address, by name."""
-    return {name: _describe(name) for name in network.addresses()}
+    found = {}
+    for name, address in network.addresses().items():
+        if address.startswith(LINK_LOCAL):
+            found[name] = Interface(Kind.HOST_ONLY)
+        else:
+            found[name] = _describe(name)
+    return found
 
 
 def _describe(name: str) -> Interface:

@@ -1,4 +1,4 @@
-"""Find TCP connections that lose their speed while they are idle, from the kernel's statistics. Nothing is sent.
+"""Read the kernel's statistics of this process's TCP connections. MPI and gloo do not expose their sockets.
 
 By default Linux repeats the slow start after a pause, unless the congestion control is BBR. Two random partners meet
 only now and then, so each of their messages would take several round trips.
@@ -7,9 +7,12 @@ only now and then, so each of their messages would take several round trips.
 import os
 import socket
 import struct
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
+
+from horovod_dpsgd.system import network
 
 SETTING = Path("/proc/sys/net/ipv4/tcp_slow_start_after_idle")
 SLOW_START_ADVICE = (
@@ -17,6 +20,7 @@ SLOW_START_ADVICE = (
     "run `sysctl -w net.ipv4.tcp_slow_start_after_idle=0` on each host"
 )
 MIN_RTT = struct.Struct("148xi")  # of tcp_info in <linux/tcp.h>. Unlike the mean, it does not grow with the load
+BYTES_RECEIVED = struct.Struct("128xQ")  # of the same structure
 DISTANT_RTT = 10_000  # microseconds
 
 
@@ -30,14 +34,35 @@ def slows_down_when_idle(connection: socket.socket) -> bool:
 
 
 def any_slows_down_when_idle(peers: Collection[str]) -> bool:
-    """Test this process's connections to these IPv4 addresses. MPI and gloo do not expose their sockets."""
+    """Return whether a connection to one of these IPv4 addresses repeats its slow start."""
+    return any(slows_down_when_idle(connection) and peer in peers for connection, _, peer in _connections())
+
+
+def bytes_received() -> Counter[str]:
+    """Return what the open connections to other hosts have received so far, by the name of their interface."""
+    interfaces = {address: name for name, address in network.addresses().items()}
+    received: Counter[str] = Counter()
+    for connection, own, peer in _connections():
+        if peer != own and peer not in interfaces:
+            with suppress(OSError, struct.error):  # it is not TCP, or this kernel does not tell
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_RECEIVED.size)
+                received[interfaces.get(own, own)] += BYTES_RECEIVED.unpack(info)[0]
+    return received
+
+
+def _connections() -> Iterator[tuple[socket.socket, str, str]]:
+    """Yield each connected IP socket of this process, with its own address and its peer's."""
     for descriptor in os.listdir("/proc/self/fd"):
-        with suppress(OSError):  # it is no connected socket
-            # With this type Python leaves the socket's blocking mode alone, also after `setdefaulttimeout`
+        try:  # with this type Python leaves the socket's blocking mode alone, also after `setdefaulttimeout`
             connection = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=int(descriptor))
-            try:
-                if slows_down_when_idle(connection) and connection.getpeername()[0].removeprefix("::ffff:") in peers:
-                    return True
-            finally:
-                connection.detach()
-    return False
+        except OSError:  # it is no socket
+            continue
+        try:
+            if connection.family in (socket.AF_INET, socket.AF_INET6):
+                own = connection.getsockname()[0].removeprefix("::ffff:")
+                peer = connection.getpeername()[0].removeprefix("::ffff:")
+                yield connection, own, peer
+        except OSError:  # it is not connected
+            continue
+        finally:
+            connection.detach()  # its owner closes it

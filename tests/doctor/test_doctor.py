@@ -224,8 +224,12 @@ def test_flags_on_two_hosts_over_tcp() -> None:
     assert any("btl_tcp_if_include" in line for line in hints)
 
 
-def test_flags_with_rdma_leave_the_choice_to_the_library() -> None:
-    assert "--mca" not in findings.flags(OPEN_MPI_5, HOSTS, 2, [], True, False)
+def test_flags_with_rdma_leave_the_pml_to_the_library_and_turn_uct_off() -> None:
+    mpirun, horovodrun, srun, *hints = findings.flags(OPEN_MPI_5, HOSTS, 2, [], True, False).splitlines()[2:]
+    assert mpirun.endswith("--map-by slot --mca btl ^uct python TRAIN.py")
+    assert horovodrun.endswith('--mpi-args="--mca btl ^uct" python TRAIN.py')
+    assert srun.startswith("  OMPI_MCA_btl=^uct srun")
+    assert any("UCX_NET_DEVICES" in line for line in hints)
 
 
 def test_flags_for_open_mpi_4_talk_ucx_into_tcp() -> None:
@@ -432,6 +436,7 @@ def test_two_hosts_and_the_flags_given_for_them(loaded_python) -> None:
         assert found["learners"][1] == "4 on 2 hosts (host1:2,host2:2), 2 nodes"
         assert found["exchange"][0] == found["window"][0] == found["AD-PSGD window"][0] == "ok"
         assert "one-sided MPI" in found["exchange"][1] and found["other transport"][0] == "ok"
+        assert found["network"][0] == "ok" and found["network"][1].startswith("TCP on eth0")
         assert found["message"][0] == "ok", "over TCP it needs the progress engine"
         recommended = next(line for line in done.stdout.splitlines() if line.startswith("  mpirun "))
         words = [*recommended.removesuffix(" TRAIN.py").split(), *DOCTOR, *UNCOMPRESSED, "--seconds", "1"]

@@ -5,6 +5,7 @@ import os
 import shutil
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from conftest import REPOSITORY
@@ -192,15 +193,35 @@ def test_a_failed_build_gives_its_reason_and_is_repeated_only_on_request(make, c
         ({}, None, "pml = ucx", True),
     ],
 )
-def test_horovodrun_asks_for_ob1_unless_a_pml_is_chosen(tmp_path, monkeypatch, variables, mpi_args, file, is_chosen):
+def test_horovodrun_asks_for_ob1_unless_a_pml_is_chosen(horovodrun_command, variables, mpi_args, file, is_chosen):
+    command = horovodrun_command(variables, mpi_args, file)
+    assert ("-mca pml ob1" in command) != is_chosen and "-mca btl ^openib,uct" in command
+
+
+@pytest.mark.skipif(shutil.which("ompi_info") is None, reason="the setting is Open MPI's")
+@pytest.mark.parametrize(("state", "asks_for_ob1"), [("4: ACTIVE", False), ("1: DOWN", True)])
+def test_horovodrun_leaves_an_rdma_card_and_a_chosen_btl_to_open_mpi(horovodrun_command, state, asks_for_ob1):
+    command = horovodrun_command({}, None, "btl = ^uct", port_state=state)
+    assert ("-mca pml ob1" in command) == asks_for_ob1 and "-mca btl" not in command
+
+
+@pytest.fixture
+def horovodrun_command(tmp_path, monkeypatch):
+    """A function that returns the command with which horovodrun would start mpirun."""
     runner = pytest.importorskip("horovod.runner.mpi_run")
     from horovod.runner.common.util.settings import Settings
 
-    (tmp_path / "params.conf").write_text(f"{file}\n")
-    monkeypatch.setenv("OMPI_MCA_mca_base_param_files", str(tmp_path / "params.conf"))
-    monkeypatch.delenv("OMPI_MCA_pml", raising=False)
-    monkeypatch.setattr(runner, "is_open_mpi", lambda _env: True)
-    commands = []
-    monkeypatch.setattr(os, "execve", lambda _shell, words, _env: commands.append(words[-1]))
-    runner.mpi_run(Settings(num_proc=1, hosts="localhost:1", extra_mpi_args=mpi_args), None, variables, ["true"])
-    assert ("-mca pml ob1" in commands[0]) != is_chosen
+    def command(variables, mpi_args, file, port_state="1: DOWN"):
+        (tmp_path / "params.conf").write_text(f"{file}\n")
+        (tmp_path / "state").write_text(port_state)
+        monkeypatch.setenv("OMPI_MCA_mca_base_param_files", str(tmp_path / "params.conf"))
+        monkeypatch.delenv("OMPI_MCA_pml", raising=False)
+        monkeypatch.delenv("OMPI_MCA_btl", raising=False)
+        monkeypatch.setattr(runner, "is_open_mpi", lambda _env: True)
+        monkeypatch.setattr(runner, "glob", SimpleNamespace(glob=lambda _pattern: [tmp_path / "state"]))
+        commands = []
+        monkeypatch.setattr(os, "execve", lambda _shell, words, _env: commands.append(words[-1]))
+        runner.mpi_run(Settings(num_proc=1, hosts="localhost:1", extra_mpi_args=mpi_args), None, variables, ["true"])
+        return commands[0]
+
+    return command

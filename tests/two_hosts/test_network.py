@@ -94,9 +94,16 @@ ip link add veth0 up master docker0 type veth peer name inside; ip link set insi
 """
 
 
+# A server's management controller: it counts as a card without a speed, and has one address on every host
+MANAGEMENT_PORT = """
+ip link add controller up type bridge; ip link add link controller name usb0 up type macvlan
+ip addr add 169.254.0.2/24 dev usb0
+"""
+
+
 @open_mpi
-def test_dockers_bridge_on_both_hosts_is_avoided(loaded_python, tmp_path):
-    done = exchange(loaded_python, tmp_path, before=on_each_host(DOCKER))
+def test_dockers_bridge_and_a_management_port_on_both_hosts_are_avoided(loaded_python, tmp_path):
+    done = exchange(loaded_python, tmp_path, before=on_each_host(DOCKER + MANAGEMENT_PORT))
     assert done.stdout.count("one-sided MPI, 1.0 on eth0") == 2, done.stdout + done.stderr
 
 

@@ -67,6 +67,11 @@ class PairAveraging(PairProtocol[int]):
             self._service = self._engine.submit(self._serve())
         self.restart(0)
 
+    @property
+    def messages(self) -> MPIMessages | None:
+        """What carries the weights between nodes, if there are several."""
+        return self._messages if self._engine else None
+
     def restart(self, step: int) -> None:
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""
         self.parameters.gather(out=self.shared)

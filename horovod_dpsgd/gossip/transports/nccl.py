@@ -38,6 +38,11 @@ class NcclExchange(PartnerExchange):
         for peer in sorted(peers, key=lambda peer: (peer + self.learners.rank) % self.learners.size):
             self.learners.wait_until(self._gpus.swap(number, {peer: number.clone()}), "the start of the exchange")
 
+    @property
+    def messages(self) -> None:
+        """None: the engine carries only the learning rate."""
+        return None
+
     def _peers(self) -> set[int]:
         """Return the learners that can become partners. Each connection takes memory on the GPU."""
         graph = self.topology.graph
