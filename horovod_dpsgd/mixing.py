@@ -20,8 +20,9 @@ class Mixing:
 
     Attributes:
         compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
-            their float32 size (see `gossip.codecs.modulo`). With "auto" each pair sends what its link carries in a
-            step.
+            their float32 size (see `gossip.codecs.modulo`). With the topology `hierarchical`, hosts exchange 1/N of
+            the weights instead (see `gossip.transports.crossing`). With "auto" each pair sends what its link carries in
+            a step.
         local_steps: Average only once in this many steps; nothing is sent in between.
         mixing_strength: Move only this fraction of the way to the average. A number, or a function of the step.
         mixing_delay: Average the weights of this many steps ago, so that an exchange may take longer than a step. It
@@ -81,8 +82,10 @@ REFUSED: dict[tuple[str, str], str] = {
     ("compression=N", "outer_lr"): "outer_lr needs the average of all weights, and a numeric compression sends a share",
     ("slow_momentum", "not rescaled"): "slow_momentum needs rescale_updates=True",
     ("slow_momentum", "outer_lr"): "slow_momentum and outer_lr each add a momentum over many steps: use only one",
-    ("hierarchical", "compression"): "topology hierarchical exchanges no compressed weights: choose one with few "
-    "partners",
+    ("hierarchical", "compression=bfloat16"): "topology hierarchical exchanges no weights in bfloat16: give "
+    "compression a number, such as 4",
+    ("compressed hierarchical", "asynchronous"): "asynchronous learners cannot compress with the topology "
+    "hierarchical: use matching",
     ("elastic", "hierarchical"): "the topology hierarchical cannot work in an elastic job, whose learners come and go: "
     "use matching",
     ("ranks_per_learner", "mesh"): "with mesh, each replica is a learner already: leave ranks_per_learner out",
@@ -106,14 +109,27 @@ def refusal(
     """Return why these options do not work together, or None.
 
     Args:
+        mixing: The options for averaging.
         topology: The topology's name.
+        asynchronous: Whether the algorithm is AD-PSGD.
+        elastic: Whether the job is elastic.
+        mesh: Whether the model is sharded over a mesh.
+        ranks_per_learner, rescale_updates, slow_momentum: As the user has given them.
     """
     is_number = ranks_per_learner is not True and isinstance(ranks_per_learner, Integral) and int(ranks_per_learner) > 0
     if not (is_number or ranks_per_learner in (None, "host")):
         return f'ranks_per_learner is "host" or a whole number, 1 or more, not {ranks_per_learner!r}'
-    features = {topology, *mixing.used(), "asynchronous" if asynchronous else "synchronous"}
-    features.add(f"compression={mixing.compression if isinstance(mixing.compression, str) else 'N'}")
-    modes = {"elastic": elastic, "mesh": mesh, "ranks_per_learner": ranks_per_learner not in (None, 1)}
-    modes |= {"slow_momentum": slow_momentum, "not rescaled": not rescale_updates}
+    compression = mixing.compression if isinstance(mixing.compression, str) else "N"
+    modes = {
+        "asynchronous": asynchronous,
+        "synchronous": not asynchronous,
+        "elastic": elastic,
+        "mesh": mesh,
+        "ranks_per_learner": ranks_per_learner not in (None, 1),
+        "slow_momentum": slow_momentum,
+        "not rescaled": not rescale_updates,
+        "compressed hierarchical": topology == "hierarchical" and compression != "none",
+    }
+    features = {topology, f"compression={compression}", *mixing.used()}
     features.update(name for name, is_used in modes.items() if is_used)
     return next((reason for pair, reason in REFUSED.items() if features.issuperset(pair)), None)

@@ -6,7 +6,9 @@ Every T_t is symmetric and doubly stochastic, so two learners read each other, a
 
 from __future__ import annotations
 
+import copy
 import functools
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 
@@ -26,7 +28,8 @@ class Topology(ABC):
     name: str
     relabelled = False  # whether T_t is one fixed matrix whose learners are permuted at random
     local_steps = 1  # steps per exchange
-    summed = False  # whether sums of weights are sent; a sum must not be rounded, so compression is refused
+    summed = False  # whether sums of weights are sent, which must not be rounded
+    shares = 1  # the number of parts of the weights that take turns to cross between nodes
 
     def __init__(self, size: int, seed: int = 0) -> None:
         if size < 1:
@@ -209,22 +212,30 @@ class Hierarchical(Topology):
     T_t = P M_t P. P averages inside the nodes. M_t averages pairs of learners of two matched nodes, as many pairs as
     the smaller node has learners. So T_t is doubly stochastic if nodes differ in size, too: with a and b learners the
     first node moves by the share min(a, b) / 2a towards the second. A node without a partner keeps its own mean.
+
+    With several `shares`, T_t applies to one share of the weights, and the others are mixed by P alone.
+
+    Args:
+        size: The number of learners.
+        seed: The seed of the pairs of nodes.
+        node_of: The number, 0 to N-1, of every learner's node. If it is not given, all are on one.
     """
 
     name = "hierarchical"
     summed = True
 
     def __init__(self, size: int, seed: int = 0, node_of: Sequence[int] = ()) -> None:
-        """Group the learners by their nodes.
-
-        Args:
-            node_of: The number, 0 to N-1, of every learner's node; if not given, all are on one.
-        """
         super().__init__(size, seed)
         self.node_of = tuple(node_of) or (0,) * size
         if len(self.node_of) != size or set(self.node_of) != set(range(max(self.node_of) + 1)):
             raise ValueError(f"nodes {self.node_of} are not 0 to N-1 for each of {size} learners")
         self.nodes = Matching(max(self.node_of) + 1, seed)
+
+    def compressed(self, ratio: float) -> Hierarchical:
+        """Return a copy whose nodes exchange at most 1/`ratio` of the weights in a step."""
+        topology = copy.copy(self)
+        topology.shares = math.ceil(ratio)
+        return topology
 
     def partner_node(self, step: int, node: int) -> int | None:
         """Return the node that `node` averages with at `step`; None if there is none."""
@@ -289,6 +300,7 @@ class Lazy(Topology):
         super().__init__(graph.size, graph.seed)
         self.name = graph.name
         self.summed = graph.summed
+        self.shares = graph.shares
         self.local_steps = local_steps
         self._graph = graph
         self._strength = strength
@@ -361,6 +373,7 @@ def restrict(topology: Topology, places: Iterable[int]) -> None:
         topology.graph.places = sorted(places)
 
 
+AUTO = "auto"  # stands for one of the TOPOLOGIES: see `algorithms.auto_topology`
 TOPOLOGIES: dict[str, type[Topology]] = {
     topology.name: topology for topology in (Matching, Ring, RandomRing, Complete, Exponential, Hierarchical)
 }

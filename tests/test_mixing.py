@@ -16,7 +16,7 @@ def test_asynchronous_jobs_take_every_compression(compression):
         ({"compression": "auto"}, "matching", {}, "needs asynchronous=True"),
         ({"mixing_strength": 0.5}, "matching", {"asynchronous": True}, "but not mixing_strength"),
         ({"compression": 8, "outer_lr": 0.7}, "matching", {}, "outer_lr needs the average of all weights"),
-        ({"compression": "bfloat16"}, "hierarchical", {}, "no compressed weights"),
+        ({"compression": "bfloat16"}, "hierarchical", {}, "no weights in bfloat16"),
         ({}, "hierarchical", {"elastic": True}, "use matching"),
         ({}, "matching", {"ranks_per_learner": 2, "mesh": True}, "each replica is a learner"),
         ({}, "hierarchical", {"ranks_per_learner": "host"}, "use matching"),

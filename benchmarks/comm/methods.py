@@ -31,7 +31,10 @@ def make_exchange(learners: Learners, weights: torch.Tensor, graph: str, compres
     parameters = FlatParameters(nn.ParameterList([weights.clone()]))
     made = topology.create(graph, learners.size, seed=1, node_of=learners.node_of)
     codec: bool | ModuloCodec = compression != "none"
-    if not isinstance(compression, str):
+    if isinstance(made, topology.Hierarchical) and not isinstance(compression, str):
+        made = made.compressed(compression)
+        codec = False
+    elif not isinstance(compression, str):
         codec = ModuloCodec(parameters, compression, made, groups=[0])
     return gossip.create(learners, parameters, made, codec, ahead=True)
 

@@ -29,7 +29,9 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
-from horovod_dpsgd.topology import Topology, lazy
+from horovod_dpsgd.topology import Hierarchical, Topology, lazy
+
+EXACT_MEAN_SHARES = 8  # up to here, an exact mean takes the link no longer than a few steps of `hierarchical` do
 
 
 class Outer(NamedTuple):
@@ -101,12 +103,18 @@ class Settings:
 
     @classmethod
     def of(cls, graph: Topology, mixing: Mixing, **others: Any) -> Settings:
-        """Return the settings for these averaging options. Local steps and the strength become part of the topology."""
+        """Return the settings for these averaging options.
+
+        Local steps and the strength become part of the topology, and so does the compression of `hierarchical`.
+        """
         compressed: bool | float | Literal["auto"]
         if mixing.compression == "bfloat16":
             compressed = True
         elif mixing.compression == "none":
             compressed = False
+        elif isinstance(graph, Hierarchical) and mixing.compression != "auto":
+            graph = graph.compressed(mixing.compression)
+            compressed = False  # the share that crosses is exact
         else:
             compressed = mixing.compression
         outer = None
@@ -137,7 +145,6 @@ class Algorithm(ABC):
         parameters: The parameters that it trains.
         step: The number of steps that it has taken.
         asynchronous: Whether learners take steps at their own pace, so that some take more than others.
-        averages_on_node: Whether the learners of a node average first, and together send one model.
         topology: Which learners mix their weights at each step. None if the algorithm mixes no weights.
         topology_name: The topology's name in results and saved states.
         gradient_backend: What averages the gradients of SSGD in the training loop, "horovod" or "ddp". Otherwise None.
@@ -146,7 +153,6 @@ class Algorithm(ABC):
 
     name: str
     asynchronous = False
-    averages_on_node = False
     topology: Topology | None = None
     topology_name: str | None = None
     gradient_backend: str | None = None
@@ -256,7 +262,7 @@ class Algorithm(ABC):
             return False
         if self.settings.compressed == "auto":
             return "auto"
-        return self.settings.compression_ratio is not None
+        return self.settings.compression_ratio is not None or self.topology.shares > EXACT_MEAN_SHARES
 
     @property
     def staleness(self) -> Counter[int] | None:

@@ -3,7 +3,7 @@
 import hashlib
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -26,6 +26,7 @@ from horovod_dpsgd.gossip import Exchange, PairAveraging
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
+from horovod_dpsgd.gossip.transports import network_trial
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch.optimizers import without_learning_rate
@@ -33,12 +34,24 @@ from horovod_dpsgd.topology import Topology
 
 
 class Decentralized(Adaptable):
-    """The base of DPSGD and AD-PSGD.
+    """The base of DPSGD and AD-PSGD. It connects an optimizer to an exchange of weights. Creating one is collective.
 
-    exchange: mixes this rank's `part` of the weights with its `counterparts`, which are the ranks of `topology`.
-    has_updated: whether the last step has applied its update. A learner leaves it out if one of its ranks does.
-    idle_updates: how many of the next updates only build the optimizer's state, and leave the weights alone.
-    Raises ValueError without a topology, and if the learners' topologies differ.
+    Args:
+        optimizer: The optimizer whose update each learner applies.
+        model: This learner's model.
+        learners: All ranks of the job.
+        settings: The options, which must include a topology.
+        replica: Which ranks hold this learner's model together. By default each rank is a learner.
+
+    Attributes:
+        counterparts: One rank of each learner: those that hold the same part of the weights as this one.
+        part: The weights that this rank exchanges.
+        exchange: Mixes `part` with that of the `counterparts`.
+        has_updated: Whether the last step has applied its update. A learner leaves it out if one of its ranks does.
+        idle_updates: How many of the next updates only build the optimizer's state, and leave the weights alone.
+
+    Raises:
+        ValueError: Without a topology, and if the learners' topologies differ.
     """
 
     topology: Topology
@@ -71,7 +84,7 @@ class Decentralized(Adaptable):
             may_warn=self.counterparts.rank == self.replica.rank == 0,
             is_asynchronous=self.asynchronous,
             adjusts_moments=not settings.mix_moments,
-            exchanged_bytes=4 / (settings.compression_ratio or 1) / ranks_with_copies,
+            exchanged_bytes=4 / (settings.compression_ratio or self.topology.shares) / ranks_with_copies,
             slow_momentum=settings.slow_momentum,
         )
         self._sketches = self._make_sketches()
@@ -79,12 +92,16 @@ class Decentralized(Adaptable):
         self._make_exchange_of_part()
 
     def _make_sketches(self) -> Sketches | None:
+        """Return what lets partners compare their gradients for `rescale_updates`, if all want that. Collective."""
         is_useful = self.rescaler.is_active and self.counterparts.size > self.settings.steps_per_average
         # A synchronous learner waits for a recent message, which `mixing_delay` is meant to avoid
-        own = is_useful and not self.settings.mixing_delay, self.rescaler.has_profiles
-        wanted, have_profiles = zip(*self.learners.fixed_group.gather(own), strict=True)
+        is_wanted = is_useful and not self.settings.mixing_delay
+        everyone = self.learners.fixed_group.gather((is_wanted, self.rescaler.has_profiles))
+        are_wanted, have_profiles = zip(*everyone, strict=True)
+        if not all(are_wanted):
+            return None
         kind = AsynchronousSketches if self.asynchronous else Sketches
-        return kind(self.rescaler, self.counterparts, self.topology, any(have_profiles)) if all(wanted) else None
+        return kind(self.rescaler, self.counterparts, self.topology, any(have_profiles))
 
     def _make_exchange_of_part(self) -> None:
         self.part, self._origins = self.replica.own_part(self.parameters)
@@ -99,7 +116,10 @@ class Decentralized(Adaptable):
         return self._codec_factory(topology, device)()
 
     def _codec_factory(self, topology: Topology | None, device: torch.device | None) -> Callable[[], Codec]:
-        """The optimizer is read now. Another thread may need a codec in a step, while rescaling splits its groups."""
+        """Return a function that makes the codec.
+
+        The optimizer is read now: another thread may need a codec in a step, while rescaling splits the groups.
+        """
         if not (ratio := self.settings.compression_ratio):
             return partial(CopyCodec, self.part, bool(self.settings.compressed))
         groups = self._groups_of(self._origins)
@@ -112,6 +132,16 @@ class Decentralized(Adaptable):
         group_of = {p: index for index, group in enumerate(self.optimizer.param_groups) for p in group["params"]}
         group_of |= {copy: group_of.get(p, 0) for p, copy in self.masters.of.values()}
         return [group_of.get(p, 0) for p in parameters]
+
+    def find_network(self) -> network_trial.NetworkInUse | None:
+        """Return the network that carries the weights between hosts, by a small trial. Collective.
+
+        Returns None on one host, in an elastic job, and where NCCL carries the weights.
+        """
+        exchange = self.exchange
+        if isinstance(exchange, ElasticPairs) or exchange.messages is None or self.counterparts.nodes == 1:
+            return None
+        return network_trial.find(self.counterparts, exchange.messages)
 
     def count_learners(self) -> int:
         """Return the number of learners that are training."""
@@ -139,11 +169,14 @@ class Decentralized(Adaptable):
         return self.replica.closure(closure)
 
     def _update(self, update: bool) -> None:
-        if update:
-            idling = without_learning_rate(self.replica.script_optimizer) if self.idle_updates else nullcontext()
-            with idling, self.rescaled():
+        """Apply the optimizer's update if `update` is true, and let the ranks of this learner agree on the result."""
+        if update and self.idle_updates:
+            with without_learning_rate(self.replica.script_optimizer), self.rescaled():
                 self.update()
-            self.idle_updates = max(0, self.idle_updates - 1)
+            self.idle_updates -= 1
+        elif update:
+            with self.rescaled():
+                self.update()
         self.replica.after_update(self.rescaler)
 
     def compare_gradients(self, own_step: int | None = None) -> None:
@@ -171,13 +204,16 @@ class Decentralized(Adaptable):
         self._addresses = [p.data_ptr() for p in flat.parameters]
         self._forms = [(p.shape, p.dtype) for p in flat.parameters]
         aliases = set(map(id, self.aliases))
-        return FlatParameters(self.model, [p for p in flat.parameters if id(p) not in aliases]) if aliases else flat
+        if not aliases:
+            return flat
+        return FlatParameters(self.model, [p for p in flat.parameters if id(p) not in aliases])
 
     def has_new_parameters(self) -> bool:
         """As in `Adaptable`, but parameters that were cast, resized, tied or untied count as new too."""
         addresses = [p.data_ptr() for p in self._named.values()]
         if addresses != self._addresses:  # each of these changes gives a parameter other memory
-            if self._changed_forms() or set(map(id, find_aliases(self._named))) != set(map(id, self.aliases)):
+            has_other_aliases = set(map(id, find_aliases(self._named))) != set(map(id, self.aliases))
+            if has_other_aliases or self._changed_forms():
                 return True
             self._addresses = addresses
         return super().has_new_parameters()
@@ -257,10 +293,17 @@ class Decentralized(Adaptable):
 
 
 def check_agreement(topology: Topology, size: int, learners: Learners) -> None:
-    """Raise ValueError on all learners unless they mix by the same symmetric, doubly stochastic matrices. Collective.
+    """Check that all learners mix by the same symmetric, doubly stochastic matrices in the first steps. Collective.
 
-    Otherwise a learner could read the weights of one that does not wait for it, and overwrites them. The matrices of
-    the first steps are compared. size: the number of learners, each of which may have several ranks.
+    Otherwise a learner could read the weights of one that does not wait for it, and overwrites them.
+
+    Args:
+        topology: This learner's topology.
+        size: The number of learners, each of which may have several ranks.
+        learners: All ranks of the job.
+
+    Raises:
+        ValueError: On all learners, if the check fails.
     """
     if topology.size != size:
         raise ValueError(f"the topology is for {topology.size} learners, but there are {size}")
@@ -270,7 +313,10 @@ def check_agreement(topology: Topology, size: int, learners: Learners) -> None:
         matrix = topology.matrix(step)
         digest.update(matrix.tobytes())
         is_valid = is_valid and np.allclose(matrix, matrix.T) and np.allclose(matrix.sum(axis=1), 1)
-    if len(set(learners.fixed_group.gather(digest.hexdigest()))) > 1:
+    digests, shares = zip(*learners.fixed_group.gather((digest.hexdigest(), topology.shares)), strict=True)
+    if len(set(digests)) > 1:
         raise ValueError("the learners' topologies differ: all must be made with the same name and seed")
+    if len(set(shares)) > 1:
+        raise ValueError("the learners' values of compression differ: all must have the same")
     if not is_valid:
         raise ValueError(f"the matrices of topology {topology.name} are not symmetric and doubly stochastic")

@@ -48,32 +48,43 @@ class DPSGD(Decentralized):
         replica: Replica | None = None,
     ) -> None:
         super().__init__(optimizer, model, learners, settings, replica)
-        self.averages_on_node = isinstance(self.exchange, gossip.NodeExchange)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
         self.outer = OuterUpdate(settings.outer, self.parameters) if settings.outer else None
 
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings
         codec = self.make_codec() if settings.compressed else False
+        # Whether the next step's weights can be published as soon as this step has ended
         ahead = settings.ahead and not self.mixes_after_update and self.replica.size == 1
         return gossip.create(self.counterparts, self.part, self.topology, codec, ahead, settings.mixing_delay)
 
     def _exchange_of(self, moments: FlatParameters) -> gossip.Exchange:
+        """Return an exchange for the optimizer's moments, with the same partners as the weights."""
         return gossip.create(self.counterparts, moments, self.topology, bool(self.settings.compressed))
 
     def _exchanges(self) -> list[gossip.Exchange]:
-        return [self.exchange, self.moments.exchange] if self.moments else [self.exchange]
+        if self.moments:
+            return [self.exchange, self.moments.exchange]
+        return [self.exchange]
 
     # A step
 
     def begin_step(self) -> None:
+        """Start to send the weights, which then travel during forward and backward."""
         if not self.mixes_after_update:
             self._publish()  # w_j(t)
 
     def end_step(self, update: bool = True) -> None:
-        update = self.has_updated = self.replica.agree_on_update(update)
+        """Mix the weights with the partners', and apply the optimizer's update.
+
+        Args:
+            update: Whether to apply the update. If not, as after an overflow, the weights are only mixed.
+        """
+        update = self.replica.agree_on_update(update)
+        self.has_updated = update
         if update:
             self.clip_gradients()
+
         if self.mixes_after_update:
             self._update(update)  # w_j(t) - alpha grad L_j(w_j(t))
             self._publish()
@@ -83,6 +94,7 @@ class DPSGD(Decentralized):
             self._update(update)  # - alpha grad L_j(w_j(t))
         if self.outer and self.topology.exchange(self.step) is not None:
             self.outer.step()
+
         self.step += 1
         self._count_step_alone()
         self.compare_gradients()
@@ -99,7 +111,8 @@ class DPSGD(Decentralized):
         if self.moments:
             self.moments.mix()
         self.replica.read()
-        self.exchange.is_unchanged |= self.settings.ahead  # or the host would wait for a GPU to compare the weights
+        if self.settings.ahead:  # or the host would wait for a GPU to compare the weights
+            self.exchange.is_unchanged = True
         if self.exchange.mix():
             self.replica.write_back()
         self.exposed_seconds = sum(exchange.exposed_seconds for exchange in self._exchanges())
@@ -117,11 +130,15 @@ class DPSGD(Decentralized):
     def keep_loaded_weights(self, loaded: list[torch.Tensor], are_published: bool) -> None:
         """Before a step that ends a round: keep weights that the script has loaded during the round.
 
-        are_published: whether a delayed exchange has already published the old weights. Its average is then skipped.
+        Args:
+            loaded: The parameters that the script has overwritten.
+            are_published: Whether a delayed exchange has already published the old weights. Its average is then
+                skipped.
         """
         if self.outer:
             self.outer.loaded = loaded
-        self.exchange.keeps_weights |= are_published and self.exchange.is_due(self.step)
+        if are_published and self.exchange.is_due(self.step):
+            self.exchange.keeps_weights = True
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         self.exchange.is_unchanged = False  # the update comes first, and is added to the average
@@ -151,22 +168,31 @@ class DPSGD(Decentralized):
             self.outer.restart(self.parameters)
 
     def own_state(self) -> dict[str, Any]:
+        exchange_state = self.exchange.codec.state_dict()
         in_flight = self.exchange.in_flight()
-        key = self.replica.state_key
-        of_exchange = self.exchange.codec.state_dict()
         if in_flight is not None:
-            of_exchange["published"] = in_flight.detach().to("cpu", copy=True)
-        state = super().own_state() | ({key: of_exchange} if key else of_exchange)
-        return state | {"outer": self.outer.state_dict()} if self.outer else state
+            exchange_state["published"] = in_flight.detach().to("cpu", copy=True)
+
+        state = super().own_state()
+        if self.replica.state_key:  # each rank of this learner exchanges another part of the weights
+            state[self.replica.state_key] = exchange_state
+        else:
+            state.update(exchange_state)
+        if self.outer:
+            state["outer"] = self.outer.state_dict()
+        return state
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         super().load_own_state(state)
-        self.exchange.ahead &= not self.mixes_after_update
+        if self.mixes_after_update:
+            self.exchange.ahead = False
+
+        exchange_state = state
+        if self.replica.state_key:
+            exchange_state = state.get(self.replica.state_key, {})
         codec = self.exchange.codec
-        key = self.replica.state_key
-        of_exchange = state.get(key, {}) if key else state
-        codec.load_state_dict(of_exchange)
-        published = of_exchange.get("published")
+        codec.load_state_dict(exchange_state)
+        published = exchange_state.get("published")
         if published is not None and published.shape == (codec.numel,):  # else `compression` has changed
             self.exchange.publish(published)
         if self.outer and "outer" in state:  # it was saved with an outer optimizer

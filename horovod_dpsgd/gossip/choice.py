@@ -1,5 +1,7 @@
 """Choose the exchange for a topology."""
 
+from contextlib import suppress
+
 from horovod_dpsgd.gossip.codecs.codec import Codec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.gossip.exchange import Exchange
@@ -8,6 +10,7 @@ from horovod_dpsgd.gossip.transports.elastic import ElasticExchange
 from horovod_dpsgd.gossip.transports.hierarchical import NodeExchange, mixes_everyone
 from horovod_dpsgd.gossip.transports.host_memory import HostMemoryExchange
 from horovod_dpsgd.gossip.transports.nccl import NcclExchange
+from horovod_dpsgd.gossip.transports.node_all_reduce import NcclNodeExchange, NodeAllReduceExchange, NoNccl
 from horovod_dpsgd.gossip.transports.window import NoSharedMemory
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.groups.nccl import takes_nccl
@@ -32,23 +35,33 @@ def create(
     ahead: bool = False,
     delay: int = 0,
 ) -> Exchange:
-    """Return a new exchange for a topology. Collective.
+    """Return a new exchange for a topology. Collective. The arguments are those of `Exchange`.
 
-    compressed, ahead, delay: see `Exchange`.
-    Raises ValueError for `compressed` with a topology that sums weights on the way, and for a delay that is not below
-    the topology's local steps.
+    Raises:
+        ValueError: For `compressed` with a topology that sums weights on the way, and for a delay that is not below
+            the topology's local steps.
     """
     if delay >= topology.local_steps:
         raise ValueError(f"mixing_delay {delay} must be below local_steps, which are {topology.local_steps}")
     if compressed and topology.summed:
-        raise ValueError(f"topology {topology.name} exchanges no compressed weights: choose one with few partners")
-    kind = _kind(learners, parameters, topology, compressed)
+        raise ValueError(f"topology {topology.name} exchanges no rounded weights: choose one with few partners")
+    arguments = learners, parameters, topology, compressed, ahead, delay
+    if isinstance(topology.graph, Hierarchical):
+        with suppress(NoNccl):
+            return NcclNodeExchange(*arguments)
     try:
-        return kind(learners, parameters, topology, compressed, ahead, delay)
-    except NoSharedMemory:  # these two can do without
-        are_copies_costly = learners.nodes > 1 or parameters.device.type != "cpu"  # of every other learner's weights
-        kind = AllReduceExchange if isinstance(topology.graph, Complete) and are_copies_costly else HostMemoryExchange
-        return kind(learners, parameters, topology, compressed, ahead, delay)
+        return _kind(learners, parameters, topology, compressed)(*arguments)
+    except NoSharedMemory:
+        return _kind_without_shared_memory(learners, parameters, topology)(*arguments)
+
+
+def _kind_without_shared_memory(learners: Learners, parameters: FlatParameters, topology: Topology) -> type[Exchange]:
+    if isinstance(topology.graph, Hierarchical):
+        return NodeAllReduceExchange
+    are_copies_costly = learners.nodes > 1 or parameters.device.type != "cpu"  # of every other learner's weights
+    if isinstance(topology.graph, Complete) and are_copies_costly:
+        return AllReduceExchange
+    return HostMemoryExchange
 
 
 def _kind(

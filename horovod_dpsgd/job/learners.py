@@ -31,7 +31,7 @@ STALL_TIMEOUT = 300.0  # seconds
 SHORT_WAIT = 0.01  # seconds before `while_waiting` is first called: it would prolong the brief wait of most steps
 SAME_CALL = {"join()": "step()"}  # a learner without batches does in `join` what the others do in `step`
 
-_node_groups: dict[Group, tuple[Learners, Learners]] = {}  # the ranks of this node, and one rank of each node
+_subgroups: dict[tuple[Group, str], Learners] = {}  # by the whole group and a name: connecting them takes time
 
 
 @dataclass(frozen=True)
@@ -77,6 +77,20 @@ class Learners(Placement):
         group = describe(self.group.among(ranks), self.stall_timeout)
         group.whereabouts.of_job = self.whereabouts
         return group
+
+    def on_node(self) -> Learners:
+        """Return the ranks of this node as a group. The first call is collective."""
+        return self._subgroup("on this node", self.local_ranks)
+
+    def across_nodes(self) -> Learners:
+        """Return the ranks that have this local rank, one on each node, as a group. The first call is collective."""
+        ranks = [rank for rank in range(self.size) if self.local_rank_of(rank) == self.local_rank]
+        return self._subgroup("across nodes", ranks)
+
+    def _subgroup(self, name: str, ranks: Sequence[int]) -> Learners:
+        if (self.group, name) not in _subgroups:
+            _subgroups[self.group, name] = self.among(ranks)
+        return replace(_subgroups[self.group, name], stall_timeout=self.stall_timeout)
 
     def counterparts(self, ranks: Sequence[int]) -> Learners:
         """Like `among`, for the ranks that have the same part of the model, one in each learner."""
@@ -222,10 +236,8 @@ class Learners(Placement):
             self._coded_mean().average_(flat, sizes, range(len(flat)))
             return flat
         # A node averages by itself first, and each of its ranks codes a part. So one model's codes cross its link
-        if self.group not in _node_groups:
-            across = [rank for rank in range(self.size) if self.local_rank_of(rank) == self.local_rank]
-            _node_groups[self.group] = self.among(self.local_ranks), self.among(across)
-        node, nodes = (replace(each, stall_timeout=self.stall_timeout) for each in _node_groups[self.group])
+        node = self.on_node()
+        nodes = self.across_nodes()
         bounds = [len(flat) * rank // node.size for rank in range(node.size + 1)]
         flat = node.mean(flat)
         nodes._coded_mean().average_(flat, sizes, range(bounds[node.rank], bounds[node.rank + 1]))

@@ -52,7 +52,7 @@ def connect_gpus(learners: Learners, device: torch.device) -> Group:
     if group:
         group.end("abort")
     if learners.rank == 0:
-        log.warning("a learner's gradients pass through host memory, because NCCL cannot connect its GPUs: %s", problem)
+        log.warning("a host's GPUs average in host memory, because NCCL cannot connect them: %s", problem)
     return learners.group
 
 

@@ -1,14 +1,8 @@
 """Divide a job's ranks among learners of several ranks each."""
 
-import functools
-import logging
 from collections import Counter
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
-
-from horovod_dpsgd.job.learners import Learners
-
-log = logging.getLogger(__name__)
 
 RanksPerLearner: TypeAlias = int | Literal["host"] | None
 
@@ -31,15 +25,3 @@ def members(node_of: Sequence[int], ranks_per_learner: RanksPerLearner) -> list[
         raise ValueError(f"ranks_per_learner={size} does not divide the job's {len(node_of)} ranks")
     order = sorted(range(len(node_of)), key=node_of.__getitem__)
     return [order[first : first + size] for first in range(0, len(order), size)]
-
-
-def suggest(job: Learners, setting: str = 'ranks_per_learner="host"') -> None:
-    """Log a hint on rank 0 if several hosts have the same number of ranks, and more than one."""
-    if job.rank == 0 and job.nodes > 1 and set(Counter(job.node_of).values()) == {job.local_size} != {1}:
-        _warn_once(
-            f"each of the {job.local_size} ranks of a host exchanges the whole model. With {setting} they all-reduce "
-            "their gradients, and together send one model per step. Set ranks_per_learner=1 to hide this message"
-        )
-
-
-_warn_once = functools.cache(log.warning)

@@ -62,12 +62,15 @@ class DecentralizedOptimizer(Wrapper):
             which `step()` then steps in turn. Only their parameters are exchanged.
         model: The model, with or without `DistributedDataParallel`, and already on its device.
         topology: Who averages with whom: `"matching"` (one random partner per step), `"ring"`, `"random-ring"`,
-            `"exponential"`, `"complete"`, `"hierarchical"`, or a `Topology`.
+            `"exponential"`, `"complete"`, `"hierarchical"`, or a `Topology`. `"auto"` is `"hierarchical"` with
+            `compression=4` for a million weights or more on several hosts with several learners each. Otherwise, or if
+            another argument rules that out, it is `"matching"`.
         seed: The seed of a random topology. It must be the same on all learners.
         stall_timeout: Abort the job if a learner waits this many seconds for another (default: 300). 0 waits forever.
         compression: A number N, such as 64, makes each exchange send at most 1/N of the weights' float32 size. With
             `"bfloat16"`, all weights are sent, rounded. With `"auto"`, which needs `asynchronous`, each pair sends what
-            its link carries in about a step. Not for `"hierarchical"`.
+            its link carries in about a step. With `"hierarchical"` it must be a number N: the learners of a host
+            average all weights, and hosts exchange 1/N of them.
         local_steps: The number of steps per exchange. Nothing is sent in between.
         mixing_strength: The fraction of the way that the weights move to the average, or a function of the step.
         mix_after_update: Update first and average afterwards. The exchange then does not overlap with the computation.
@@ -85,7 +88,7 @@ class DecentralizedOptimizer(Wrapper):
             hint if `True` would help.
         ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
             their gradients as under DDP, and together send one model per exchange. `None` is like 1, but logs a hint if
-            `"host"` would help. In an elastic job the command's `--ranks-per-learner` decides.
+            `topology="auto"` would send less. In an elastic job the command's `--ranks-per-learner` decides.
         local_checkpoints: Let each learner save its own state in the periodic checkpoints of `checkpointing`, Trainer
             and accelerate. No weights are sent, so nobody waits for a slow link. The final model is still the mean.
         slow_momentum: Spread most of each update over many steps, so that learners drift apart less. It helps runs of
@@ -148,15 +151,14 @@ class DecentralizedOptimizer(Wrapper):
             members = choice.choose_members(job, job.fixed_group.size if is_elastic else ranks_per_learner)
             replica = _make_replica(optimizer, model, job, kind, members, is_sharded, mesh)
             lifetime.before_new_optimizer(job, replica.model)
-            graph = choice.choose_topology(topology, replica, seed)
+            graph, mixing = choice.choose_topology(topology, mixing, replica, seed, asynchronous)
             settings = Settings.of(
                 graph, mixing, ahead=False, rescale_updates=rescale_updates, slow_momentum=slow_momentum
             )
             self.participant = _join_exchange(replica, job, settings, kind, model)
         self.algorithm = self.participant.algorithm
-        sends_whole_model = self.algorithm.topology and not self.algorithm.averages_on_node
-        if ranks_per_learner is None and sends_whole_model and not why_refused(ranks_per_learner="host"):
-            subgroups.suggest(job.fixed_group)
+        if not is_elastic:
+            choice.advise_on_traffic(self.algorithm, may_suggest_auto=ranks_per_learner is None)
 
         self._run = _make_run(self.participant, job, asynchronous)
         self._run.local_checkpoints = local_checkpoints and kind != "ssgd"

@@ -8,8 +8,13 @@ from typing import Any
 
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.gossip.transports.network_trial import NetworkInUse
 from horovod_dpsgd.job.signals import AUTO_MINUTES
 from horovod_dpsgd.pytorch.timeline import Activity
+from horovod_dpsgd.system.processes import is_elastic
+from horovod_dpsgd.topology import Hierarchical
+from horovod_dpsgd.training.config import topology_choice
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.result import what_was_trained
@@ -28,6 +33,7 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
     lines = [f"{coordinator.describe_job()}, device {device.describe(recipe.device)}, {_training(state, coordinator)}"]
     if state.learners.size == 1:
         lines.append("1 learner: nobody to average with (`mpirun -np 4` before the command starts 4)")
+    lines += _remarks_on_traffic(recipe, coordinator.network_in_use)
     warmup = recipe.warmup_steps(task.samples)
     if warmup > state.total_steps:
         lines.append(
@@ -59,6 +65,21 @@ def _remarks_on_amp(state: RunState) -> list[str]:
     if gains and not state.recipe.amp and not state.step:
         return ["this GPU has tensor cores for bfloat16: --amp makes most models faster, and saves memory"]
     return []
+
+
+def _remarks_on_traffic(recipe: Recipe, network: NetworkInUse | None) -> list[str]:
+    """Return lines that say what crosses between hosts, and by which network."""
+    lines = []
+    if recipe.auto_topology and recipe.topology == Hierarchical.name:
+        lines.append(
+            f"topology auto has chosen hierarchical with compression={recipe.compression:g}: the learners of a host "
+            f"average all weights, and hosts exchange 1/{recipe.compression:g} of them in a step"
+        )
+    if network:
+        lines.append(f"the network between hosts is {network.description}")
+    if network and network.warning:
+        lines.append(f"warning: {network.warning}")
+    return lines
 
 
 def _training(state: RunState, coordinator: Coordinator) -> str:
@@ -143,13 +164,21 @@ def _remedy_for_partners(state: RunState) -> str:
     if "topology" not in algorithm.takes:
         return "use a larger --batch-size, or --algo dpsgd"
     options = ["a larger --batch-size"]
-    if 1 < learners.local_size < learners.size and recipe.may_have_several_ranks and not recipe.ranks_per_learner:
-        options.append("--set ranks_per_learner=host")
-    if learners.local_size < learners.size and recipe.compression == "none":
-        options.append("--set compression=64 on a slow link")
+    if learners.local_size < learners.size:
+        options += _remedies_for_a_slow_link(recipe, learners.local_size)
     if not algorithm.asynchronous:
         options.append("--algo adpsgd against stragglers")
     return f"use {', or '.join(options)}"
+
+
+def _remedies_for_a_slow_link(recipe: Recipe, local_size: int) -> list[str]:
+    if recipe.topology == Hierarchical.name and recipe.compression != "none":
+        return [f"--topology hierarchical with a compression above {recipe.compression:g} on a slow link"]
+    if recipe.compression != "none":
+        return []
+    if local_size > 1 and topology_choice.allows_hierarchical(recipe) and not is_elastic():
+        return ["--topology hierarchical --set compression=4"]
+    return ["--set compression=64 on a slow link"]
 
 
 def summary(task: Task, result: dict[str, Any]) -> str:

@@ -19,6 +19,18 @@ def test_the_same_holds_under_torchrun(torchrun, soak):
     assert done.stderr.count("weights are exchanged by messages") == 1, done.stderr
 
 
+def test_a_share_of_each_hosts_mean_crosses(mpirun, soak):
+    placements = ["0011", "0101", "0001", "0122", "0000"] if soak else ["0011", "0001", "0122"]
+    done = mpirun(4, find_program("shares_cross.py"), "--nodes", *placements)
+    assert done.stdout.count("shares cross") == len(placements)
+    assert "by shared memory and one-sided MPI or all-reduce and one-sided MPI" in done.stdout
+
+
+def test_shares_cross_by_gloo_under_torchrun(torchrun):
+    done = torchrun(3, find_program("shares_cross.py"), "--nodes", "001")
+    assert "shares cross by shared memory and gloo or all-reduce and gloo" in done.stdout
+
+
 def test_shared_memory_without_mpi_is_private_and_leaves_nothing(torchrun):
     assert torchrun(2, find_program("shared_files.py")).stdout.count("right") == 2
 

@@ -90,7 +90,7 @@ WRONG = [
     (
         step_overhead,
         "--algo dpsgd --topology hierarchical --compression bfloat16",
-        "--compression bfloat16: topology hierarchical exchanges no compressed weights",
+        "--compression bfloat16: topology hierarchical exchanges no weights in bfloat16",
     ),
     (
         step_overhead,

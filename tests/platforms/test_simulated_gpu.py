@@ -7,7 +7,7 @@ import signal
 
 import pytest
 import simulated_gpu
-from conftest import HUNG, REPOSITORY, find_program, python_with_pytorch, run
+from conftest import HUNG, REPOSITORY, find_program, python_with_pytorch, run, slow
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(bool(simulated_gpu.why_not()), reason=simulated_gpu.why_not() or "")]
 
@@ -78,6 +78,28 @@ def test_under_mpirun_a_learners_ranks_use_nccl_and_learners_put(mpirun):
     assert cost["route"] == "one-sided MPI" and cost["nccl_kernels"] > 4, cost
     assert cost["waits"] + cost["polls"] <= 4, cost
     assert cost["to_host"] == pytest.approx(1, abs=0.01) and cost["sent"] == pytest.approx(1, abs=0.01), cost
+
+
+def test_hierarchical_averages_by_nccl_and_only_the_share_that_crosses_reaches_the_host(mpirun):
+    done = mpirun(4, GPU_PROGRAMS / "host_costs.py", "--nodes", "0011", "--hierarchical")
+    cost = json.loads(done.stdout)
+    assert cost["route"] == "NCCL and one-sided MPI" and cost["waits"] == 0, cost
+    assert cost["to_host"] == cost["sent"] == pytest.approx(1 / 4, abs=0.01), cost
+    assert "is aborted" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("launcher", "gpus", "route"),
+    [
+        ("mpirun", 4, "NCCL and one-sided MPI"),
+        slow("torchrun", 4, "NCCL and gloo"),
+        slow("mpirun", 1, "shared memory and one-sided MPI or all-reduce and one-sided MPI"),
+    ],
+)
+def test_shares_cross_between_gpus(request, launcher, gpus, route):
+    program = (*COMPUTING, find_program("shares_cross.py"), "--device", "cuda", "--nodes", "0011", "0001")
+    done = request.getfixturevalue(launcher)(4, *program, env={"SIMULATED_GPUS": str(gpus)})
+    assert done.stdout.count(f"shares cross by {route}") == 2 and "is aborted" not in done.stderr
 
 
 def test_under_mpirun_a_learners_ranks_follow_the_equation_with_and_without_nccl(mpirun):

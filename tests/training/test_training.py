@@ -168,7 +168,7 @@ FOUND_BEFORE_THE_LEARNERS_START = {
     "unknown recipe": (["--recipe", "no-such-recipe"], "no-such-recipe"),
     "negative rate": (["--lr", "-1"], "lr: "),
     "diagnostics of adpsgd": (["--algo", "adpsgd", "--diagnostics"], "diagnostics need synchronous steps"),
-    "compressed sums": (["--set", "compression=bfloat16", "--topology", "hierarchical"], "no compressed weights"),
+    "compressed sums": (["--set", "compression=bfloat16", "--topology", "hierarchical"], "no weights in bfloat16"),
     "noise without ssgd-star": (["--algo", "dpsgd", "--noise-std", "0.1"], "noise_std"),
     "unknown key": ({"nonsense": 1}, "unknown key 'nonsense'"),
     "unknown task": ({"task": "nonsense"}, "unknown task 'nonsense'"),

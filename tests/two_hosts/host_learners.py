@@ -47,9 +47,9 @@ def reference() -> nn.Module:
     return models[job.node_of[job.rank]]
 
 
-for _ in range(2):  # the first of these suggests the keyword
-    small = nn.Linear(1, 1)
-    dpsgd.DecentralizedOptimizer(torch.optim.SGD(small.parameters(), RATE), small).close()
+for _ in range(2):  # the first of these suggests topology="auto"
+    large = nn.Linear(1000, 1000)
+    dpsgd.DecentralizedOptimizer(torch.optim.SGD(large.parameters(), RATE), large).close()
 
 model = nn.parallel.DistributedDataParallel(network()) if "--ddp" in sys.argv else network()
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), RATE), model, ranks_per_learner="host")

@@ -33,7 +33,8 @@ def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, opt
         output = done.stdout + done.stderr
         assert "4 learners on 2 node(s), device cpu, topology matching by shared memory and one-sided MPI, 30" in output
         assert not re.search("UCX|MPI_ERR|osc_", output), output
-        assert output.count("exchanges the whole model") == 1
+        assert output.count("the network between hosts is TCP on eth0") == 1
+        assert "would send" not in output, "the model is small"
 
 
 def test_dpsgd_between_hosts_matches_equation_2(loaded_python):
@@ -49,7 +50,8 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     sent = [float(models) for models in re.findall(r"host\d sends ([\d.]+) models", done.stdout)]
     assert len(sent) == 2 and all(0.95 < models <= 1.05 for models in sent), sent
-    assert done.stderr.count('With ranks_per_learner="host"') == 1
+    hints = re.findall(r'matching sends ([\d.]+) MB from this host .* topology="auto" would send 1.0 MB', done.stderr)
+    assert len(hints) == 1 and float(hints[0]) == pytest.approx(4.0 * 4 * 4 / 7, rel=0.15), "4 of 7 partners are away"
 
 
 @pytest.mark.slow  # gossip/test_one_sided.py compares them on one host

@@ -17,7 +17,7 @@ data_options:
   frequency_mask: 8
 
 algo: dpsgd
-topology: matching
+topology: auto
 optimizer: adamw
 rescale_updates: true
 lr: 0.008

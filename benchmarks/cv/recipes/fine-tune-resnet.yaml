@@ -14,7 +14,7 @@ data_options:
   channels_last: true
 
 algo: dpsgd
-topology: matching
+topology: auto
 optimizer: adamw
 rescale_updates: true       # so that the learning rate means what it does under SSGD
 lr: 0.001                   # AdamW's default

@@ -9,7 +9,7 @@ model_options:
   standardize: false
 
 algo: dpsgd
-topology: matching
+topology: auto              # matching for this small network
 optimizer: sgd
 lr: 0.5                     # half of the paper's, at which some runs collapse
 synthetic_lr: 0.05          # for --synthetic, whose random images are brighter than digits

@@ -55,8 +55,8 @@ def _compression(text: str) -> Compression:
 
 def check_exchange(p: argparse.ArgumentParser, args: argparse.Namespace) -> None:
     """Refuse --compression for a topology that cannot compress weights."""
-    if args.compression != "none" and TOPOLOGIES[args.topology].summed:
-        p.error(f"--compression {args.compression}: topology {args.topology} exchanges no compressed weights")
+    if args.compression == "bfloat16" and TOPOLOGIES[args.topology].summed:
+        p.error(f"--compression bfloat16: topology {args.topology} exchanges no weights in bfloat16")
 
 
 def exchange_name(what: str, topology: str, compression: Compression) -> str:

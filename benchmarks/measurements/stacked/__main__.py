@@ -40,12 +40,12 @@ def main() -> None:
     args = arguments()
     wanted = list(varied(args))
     for recipe, _ in wanted:
-        training.check(recipe, args.learners)
+        training.check(recipe, args.learners, args.hosts)
     torch.set_float32_matmul_precision("high" if args.tf32 else "highest")
     torch.backends.cudnn.allow_tf32 = args.tf32  # convolutions use TF32 by default
     with _open(args.output) as file:
         for stack in stacks(wanted, args.at_once):
-            train(stack, args.learners, file)
+            train(stack, args.learners, file, args.hosts or 1)
 
 
 def _open(path: Path) -> TextIO:
@@ -57,17 +57,18 @@ def _open(path: Path) -> TextIO:
         raise UserError(f"cannot write to {path}: {error.strerror}") from error
 
 
-def train(stack: Sequence[tuple[Recipe, Variant]], learners: int, file: TextIO) -> None:
+def train(stack: Sequence[tuple[Recipe, Variant]], learners: int, file: TextIO, hosts: int = 1) -> None:
     first, _ = stack[0]
     # Averaged gradients equal those of one learner with the whole batch
     together = 1 if first.algo == "ssgd" else learners
     task = tasks.find(first.task)(first, True)
     print(f"{len(stack)} runs of {learners} learners, {first.total_steps(task.samples)} steps: {task.data}", flush=True)
-    runs = training.train([recipe for recipe, _ in stack], task, together)
+    runs = training.train([recipe for recipe, _ in stack], task, together, hosts)
     for (recipe, chosen), run in zip(stack, runs, strict=True):
         line = {
             "varied": chosen,
             "learners": learners,
+            "hosts": hosts,
             "recipe": recipe.model_dump(mode="json"),
             "heldout_losses": run.heldout_losses,
             "heldout_error_percents": run.heldout_errors,
@@ -84,6 +85,7 @@ def arguments() -> argparse.Namespace:
     p = OneLineParser(PROGRAM, description=__doc__)
     p.add_argument("--recipe", required=True, metavar="FILE")
     p.add_argument("--learners", type=count, default=16, metavar="N")
+    p.add_argument("--hosts", type=count, metavar="N", help="among which they are divided, for topology hierarchical")
     p.add_argument(
         "--vary",
         action="append",

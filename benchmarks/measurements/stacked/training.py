@@ -27,13 +27,15 @@ PER_RUN_KEYS = {
 }  # fmt: skip
 
 
-def check(recipe: Recipe, learners: int) -> None:
+def check(recipe: Recipe, learners: int, hosts: int | None = None) -> None:
     """Raise RecipeError for a recipe that stacked networks do not support."""
     recipe.check_learners(learners)
     if recipe.algo not in ALGORITHMS:
         raise RecipeError(f"algo {recipe.algo}: stacked networks support {', '.join(ALGORITHMS)}")
-    if recipe.algo == "dpsgd" and recipe.topology == topology.Hierarchical.name:
-        raise RecipeError("stacked networks have no hosts, so topology hierarchical would be the same as complete")
+    if recipe.algo == "dpsgd" and recipe.topology == topology.Hierarchical.name and hosts is None:
+        raise RecipeError("without --hosts, topology hierarchical would be the same as complete")
+    if hosts and learners % hosts:
+        raise RecipeError(f"--hosts {hosts} does not divide the {learners} learners")
     unsupported = {
         "compression bfloat16": recipe.compression == "bfloat16",
         **{key: getattr(recipe, key) for key in ("mixing_delay", "power_sgd_rank", "exempt_vectors", "compile")},
@@ -57,12 +59,13 @@ class StackedRun:
         consensus: Root mean square distance of the learners from their mean, after those steps.
     """
 
-    def __init__(self, recipe: Recipe, weights: Tensor, samples: int, networks: Networks) -> None:
+    def __init__(self, recipe: Recipe, weights: Tensor, samples: int, networks: Networks, hosts: int = 1) -> None:
         self.recipe = recipe
         self.weights = weights
         self._networks = networks
         self.schedule = make_schedule(recipe, samples)
-        settings = make_settings(recipe, samples, len(weights), range(len(weights)))
+        node_of = [rank * hosts // len(weights) for rank in range(len(weights))]
+        settings = make_settings(recipe, samples, len(weights), node_of)
         self.learners = SimulatedLearners(
             weights,
             lambda row: networks.named(row).values(),
@@ -84,12 +87,14 @@ class StackedRun:
         self.consensus[done] = float((self.weights - mean).square().sum(1).mean().sqrt())
 
 
-def train(recipes: Sequence[Recipe], task: Task, learners: int) -> list[StackedRun]:
+def train(recipes: Sequence[Recipe], task: Task, learners: int, hosts: int = 1) -> list[StackedRun]:
     """Train R runs in one stack, step by step together. Their recipes differ only in the keys of `PER_RUN_KEYS`."""
     first = recipes[0]
     networks = Networks(task, first.device)
     weights = torch.stack([networks.initial(recipe.seed).repeat(learners, 1) for recipe in recipes])
-    runs = [StackedRun(recipe, rows, task.samples, networks) for recipe, rows in zip(recipes, weights, strict=True)]
+    runs = [
+        StackedRun(recipe, rows, task.samples, networks, hosts) for recipe, rows in zip(recipes, weights, strict=True)
+    ]
     noise = torch.tensor([recipe.noise_std for recipe in recipes], device=first.device).view(-1, 1, 1)
 
     def losses_and_gradients(batch: Batch) -> tuple[Tensor, Tensor]:

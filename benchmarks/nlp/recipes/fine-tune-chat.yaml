@@ -11,6 +11,7 @@ data_options:
   equal_token_weights: true # the aim of Trainer's average_tokens_across_devices
 
 algo: dpsgd
+topology: auto
 optimizer: adamw
 rescale_updates: true       # so that the learning rate means what it does under SSGD
 lr: 0.0005                  # as for LoRA with fine-tune-gpt2

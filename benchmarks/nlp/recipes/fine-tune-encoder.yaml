@@ -9,7 +9,7 @@ data_options:
   heldout_blocks: 128       # passages of each class
 
 algo: dpsgd
-topology: matching
+topology: auto
 optimizer: adamw
 rescale_updates: true       # so that the learning rate means what it does under SSGD
 lr: 0.00005                 # Trainer's default

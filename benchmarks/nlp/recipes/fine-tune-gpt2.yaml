@@ -11,7 +11,7 @@ data_options:
   heldout_blocks: 64
 
 algo: dpsgd
-topology: matching
+topology: auto
 optimizer: adamw
 rescale_updates: true       # so that the learning rate means what it does under SSGD
 lr: 0.00005                 # Trainer's default

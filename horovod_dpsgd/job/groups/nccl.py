@@ -44,6 +44,10 @@ class NcclGroup(TorchGroup):
         self._started.update(range(self.size))
         return super().all_reduce(out, own, largest)
 
+    def broadcast(self, tensor: Tensor, root: int) -> Done:
+        self._started.update(range(self.size))
+        return super().broadcast(tensor, root)
+
     def swap(self, message: Tensor, inboxes: dict[int, Tensor]) -> Done:
         """Send `message` to all learners in `inboxes`, and receive theirs there, in one kernel."""
         self._started.update(inboxes.keys())
@@ -57,14 +61,14 @@ class NcclGroup(TorchGroup):
     def _is_idle(self) -> bool:
         return self._last is None or self.completed(self._last)
 
+    def wait_on_stream(self) -> None:
+        """Let the current stream wait for the last operation. The host does not wait."""
+        cast("distributed.Work", self._last).wait()
+
     @contextmanager
     def in_sequence(self, wait: Callable[[Done], None]) -> Iterator[Callable[[Done], None]]:
         """Only the current stream waits for each operation. The host waits for the last, so that it notices a stall."""
-
-        def wait_on_stream(_done: Done) -> None:
-            cast("distributed.Work", self._last).wait()
-
-        yield wait_on_stream
+        yield lambda _done: self.wait_on_stream()
         wait(self._is_idle)
         self._last = None  # it would keep its tensor alive
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.terminal.command_line import RaisingParser, amount
-from horovod_dpsgd.topology import TOPOLOGIES
+from horovod_dpsgd.topology import AUTO, TOPOLOGIES
 
 OPTIMIZERS = ("sgd", "adam", "adamw", "lamb")
 HELP_WIDTH = 100
@@ -62,7 +62,7 @@ def parser(
         help="ssgd all-reduces gradients, and ssgd-star adds weight noise; dpsgd averages weights with neighbors, "
         "and adpsgd does so asynchronously",
     )
-    add("--topology", choices=list(TOPOLOGIES), help=f"who averages with whom, for {taking('topology')}")
+    add("--topology", choices=[*TOPOLOGIES, AUTO], help=f"who averages with whom, for {taking('topology')}")
     add("--noise-std", type=float, metavar="STD", help=f"weight noise of {taking('noise_std')}")
 
     add = p.add_argument_group("optimization").add_argument

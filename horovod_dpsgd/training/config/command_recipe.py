@@ -12,7 +12,8 @@ from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.system.processes import environment_local_rank, is_elastic
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.topology import Hierarchical, Matching
+from horovod_dpsgd.training.config import recipe_file, topology_choice
 from horovod_dpsgd.training.config.arguments import parser
 from horovod_dpsgd.training.config.recipe import Recipe, check_resumable
 from horovod_dpsgd.training.storage import saved_model
@@ -61,7 +62,7 @@ def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, els
         not_inherited = {"device": "auto", "checkpoint_minutes": "auto", "legacy": []}
         default = str(earlier / CONFIG)
         overrides = not_inherited | overrides
-    return recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere)
+    return recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)
 
 
 def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) -> Recipe:
@@ -73,6 +74,10 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
             stored.device = overrides["device"]
         elif not torch.cuda.is_available():
             stored.device = overrides["device"] = "cpu"
+        if stored.auto_topology and stored.topology == Hierarchical.name:  # chosen for a fixed group
+            overrides = topology_choice.undone(dict(stored)) | overrides
+            stored.topology = Matching.name
+            stored.compression = "none"
     name, text = (args.recipe, "") if args.recipe else (begun_with, of_job)
     recipe = recipe_file.load(name, recipe_folder, overrides, resumed=stored, text=text)
     if not of_job:  # else joining compares them

@@ -6,7 +6,7 @@ from dataclasses import replace
 import torch
 
 from horovod_dpsgd import algorithms, topology
-from horovod_dpsgd.algorithms import Settings
+from horovod_dpsgd.algorithms import Settings, auto_topology
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.multi_rank import Replicated
 from horovod_dpsgd.errors import RecipeError
@@ -14,6 +14,7 @@ from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.lamb import LAMB, without_adaptation
 from horovod_dpsgd.training import schedules
+from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.recipe import Recipe
 
 
@@ -50,8 +51,8 @@ def make_algorithm(recipe: Recipe, samples: int, model: torch.nn.Module, learner
     if len(ranks[0]) > 1:
         return DPSGD(*arguments, Replicated(*arguments[:3], ranks))
     algorithm = algorithms.find(recipe.algo)(*arguments)
-    if recipe.ranks_per_learner is None and recipe.may_have_several_ranks and not algorithm.averages_on_node:
-        subgroups.suggest(learners, "--set ranks_per_learner=host")
+    if recipe.ranks_per_learner is None and topology_choice.allows_hierarchical(recipe):
+        auto_topology.suggest(algorithm, "a new run with --topology auto")
     return algorithm
 
 

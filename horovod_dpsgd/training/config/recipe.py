@@ -19,7 +19,7 @@ from horovod_dpsgd.diagnostics import intervals
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
-from horovod_dpsgd.topology import TOPOLOGIES
+from horovod_dpsgd.topology import AUTO, TOPOLOGIES, Matching
 from horovod_dpsgd.training.config import recipe_yaml
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
 
@@ -31,7 +31,8 @@ WATCHING = {
 }  # fmt: skip
 # May change on resuming
 FREE = LENGTHS | WATCHING | {
-    "format", "data_dir", "accumulate", "auto_accumulate", "fast_kernels", "stall_timeout", "slow_learner", "jitter",
+    "format", "data_dir", "accumulate", "auto_accumulate", "auto_topology", "fast_kernels", "stall_timeout",
+    "slow_learner", "jitter",
 }  # fmt: skip
 FREE_OPTIONS = {"data_options": "workers", "model_options": "activation_checkpointing"}
 LARGE_RANK_BATCH = 128  # from here on, rounding to a multiple of 8 changes a batch by at most 3 %
@@ -81,7 +82,8 @@ class Recipe(BaseModel):
 
     # Algorithm
     algo: str = "dpsgd"
-    topology: str = "matching"
+    topology: str = "matching"  # "auto" becomes "matching" with auto_topology
+    auto_topology: bool = False  # the run chooses its topology when it starts: see `topology_choice`
     power_sgd_rank: int = Field(0, ge=0)  # SSGD under torchrun: PyTorch's PowerSGD sends gradients of this rank
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
     mix_moments: bool = False  # DPSGD: average momentum, or Adam's moments, like the weights
@@ -152,6 +154,14 @@ class Recipe(BaseModel):
     diagnostics_samples: int | None = Field(None, gt=0)  # of the training set, drawn anew each time; null: all
     diagnostics_hessian: bool = False  # also eq. 5: as many Hessian-vector products over them as there are learners
 
+    @model_validator(mode="before")
+    @classmethod
+    def _note_auto_topology(cls, keys: Any) -> Any:
+        """Give `topology` a real name, so that only the start of a run needs to know "auto"."""
+        if isinstance(keys, dict) and keys.get("topology") == AUTO:
+            return keys | {"topology": Matching.name, "auto_topology": True}
+        return keys
+
     @field_validator("*", mode="before")
     @classmethod
     def _refuse_true_for_a_number(cls, value: Any, info: ValidationInfo) -> Any:
@@ -170,7 +180,7 @@ class Recipe(BaseModel):
         if self.algo not in ALGORITHMS:
             raise ValueError(f"unknown algo {self.algo!r}: choose one of {', '.join(ALGORITHMS)}")
         if self.topology not in TOPOLOGIES:
-            raise ValueError(f"unknown topology {self.topology!r}: choose one of {', '.join(TOPOLOGIES)}")
+            raise ValueError(f"unknown topology {self.topology!r}: choose {AUTO} or one of {', '.join(TOPOLOGIES)}")
         if self.epochs is None and self.max_steps is None:
             raise ValueError("one of epochs and max_steps must be given")
         algorithm = ALGORITHMS[self.algo]

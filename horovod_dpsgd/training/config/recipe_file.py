@@ -9,7 +9,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.training.config import recipe_yaml
+from horovod_dpsgd.training.config import recipe_yaml, topology_choice
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe, is_model_file, model_identity
 from horovod_dpsgd.training.storage import upgrade
 
@@ -28,6 +28,7 @@ def load(
     elsewhere: bool = False,
     resumed: Recipe | None = None,
     text: str = "",
+    is_new_run: bool = False,
 ) -> Recipe:
     """Read the recipe `folder`/NAME.yaml, or a file, and apply `overrides` (mappings key by key).
 
@@ -48,6 +49,7 @@ def load(
         resumed: The recipe stored by the run to resume. Keys that a recipe in `folder` has gained since that run began
             are ignored.
         text: The content of a file that only another host has.
+        is_new_run: If the file is an earlier run's, a topology that this run has chosen is "auto" again.
     """
     path = folder / f"{name_or_file}.yaml"
     if name_or_file.lower().endswith((".yaml", ".yml")) or (Path(name_or_file).is_file() and not path.exists()):
@@ -57,6 +59,8 @@ def load(
         raise RecipeError(f"recipe {name_or_file!r} cannot be read (No such file or directory); known here: {known}")
     keys, lines = read(path, text)
     is_of_a_run = path.name == "config.yaml" or "format" in keys  # a copy under another name has that key too
+    if is_new_run:
+        keys.update(topology_choice.undone(keys))
     synthetic_lr = keys.pop("synthetic_lr", None)
     if synthetic_lr is not None and overrides.get("synthetic") and not RATES & overrides.keys():
         keys["lr"] = synthetic_lr
@@ -107,6 +111,7 @@ def read(path: Path, text: str = "") -> tuple[dict[str, Any], dict[str, int]]:
 
 
 def _keep_settled(keys: dict[str, Any], stored: Recipe) -> None:
+    keys.update(topology_choice.kept(keys, stored))
     if keys.get("min_rank_batch"):
         keys.update(batch_size=stored.batch_size, min_rank_batch=stored.min_rank_batch)
     if keys.get("freeze_batch_norm") == "auto":

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.gossip.transports.network_trial import NetworkInUse
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone
 from horovod_dpsgd.training.run_state import RunState
@@ -35,11 +36,13 @@ class Coordinator(ABC):
     Attributes:
         network: The model as it is called in training, which may be compiled or wrapped.
         resume_remark: What the user should know about the state that the run has resumed from.
+        network_in_use: What carries the weights between hosts, if that is known.
     """
 
     algorithm: Algorithm
     optimizer: torch.optim.Optimizer
     resume_remark = ""
+    network_in_use: NetworkInUse | None = None
 
     def __init__(self, state: RunState) -> None:
         self.state = state

@@ -10,11 +10,13 @@ from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
+from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import is_launched
+from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.from_recipe import make_algorithm
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together, own_are_averaged
@@ -34,7 +36,11 @@ class FixedCoordinator(Coordinator):
         super().__init__(state)
         recipe = self.recipe
         learners = self.learners
+        if resume_from is None:
+            topology_choice.settle(recipe, state.model, learners.node_of)
         self.algorithm = make_algorithm(recipe, self.task.samples, state.model, learners)
+        if isinstance(self.algorithm, Decentralized):
+            self.network_in_use = self.algorithm.find_network()
         self.optimizer = self.algorithm.optimizer
         self.network = self.algorithm.network(self.network)
         seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation

@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from horovod_dpsgd.algorithms import ALGORITHMS
+from horovod_dpsgd.topology import Hierarchical
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup import batch_norm
 from horovod_dpsgd.training.task import Batch, Task, split, to_device
@@ -45,7 +46,8 @@ def _copies_of_weights(recipe: Recipe, ranks: int) -> int:
     if "topology" not in ALGORITHMS[recipe.algo].takes:
         return moments + 1 + (recipe.noise_std > 0)  # the buckets of the all-reduce; the weights without noise
     # Two messages, and the scratch space of mixing and of a mean
-    exchange = 3 if ranks > 1 and isinstance(recipe.compression, str) else 1
+    has_whole_copies = isinstance(recipe.compression, str) or recipe.topology == Hierarchical.name
+    exchange = 3 if ranks > 1 and has_whole_copies else 1
     options = recipe.slow_momentum + 2 * (recipe.outer_lr is not None) + 2 * moments * recipe.mix_moments
     return moments + exchange + options
 

@@ -65,6 +65,9 @@ def without_memory(learners, parameters, graph):
     free = 0 if learners.rank == learners.size - 1 else 2**40
     with mock.patch.object(shared_memory, "free_space", return_value=(free, "/dev/shm")):
         exchange = gossip.create(learners, parameters, graph)
+    if graph.name == "hierarchical":
+        assert exchange.route.startswith("all-reduce") or learners.local_size == learners.size == 1
+        return exchange
     is_affected = learners.shares_memory_with(learners.size - 1)
     assert exchange.window.ranks == ({learners.rank} if is_affected else set(learners.local_ranks))
     return exchange

@@ -31,6 +31,7 @@ CASES = [
     ("complete", Mixing(8)),
     ("random-ring", Mixing(local_steps=3, mixing_delay=2)),
     ("hierarchical", Mixing(local_steps=2, mixing_delay=1, mixing_strength=0.5)),
+    ("hierarchical", Mixing(3)),
 ]
 SAVED_AT, STEPS = 4, 6
 

@@ -1,5 +1,7 @@
 """What a step of the training loop's DPSGD costs on simulated GPUs under mpirun, if each node is one learner.
 
+With --hierarchical each rank is a learner instead, and a quarter of the weights crosses between the nodes.
+
 Rank 0 prints a line of JSON. `waits` are its blocking calls of CUDA, such as copies to pageable memory, and
 `polls` its waits for NCCL. `to_host` and `sent` are in models, for the whole node. Kernels compute nothing here.
 """
@@ -16,16 +18,24 @@ from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.multi_rank import Replicated
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.groups.nccl import NcclGroup
+from horovod_dpsgd.mixing import Mixing
 from tests.support import problems
 
 WARM_UP, STEPS = 2, 4
 parameters.MIN_SCRATCH = 16  # so that a small model has as many buckets as a large one
-learners = problems.start(problems.parser().parse_args().nodes[0])
+parser = problems.parser()
+parser.add_argument("--hierarchical", action="store_true")
+args = parser.parse_args()
+learners = problems.start(args.nodes[0])
 torch.cuda.set_device(learners.rank)
 model = torch.nn.ParameterList(torch.empty(64, 64, device="cuda") for _ in range(60))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-replica = Replicated(optimizer, model, learners, subgroups.members(learners.node_of, "host"))
-algorithm = DPSGD(optimizer, model, learners, Settings(topology.create("matching", learners.nodes)), replica)
+if args.hierarchical:
+    graph = topology.Hierarchical(learners.size, node_of=learners.node_of)
+    algorithm = DPSGD(optimizer, model, learners, Settings.of(graph, Mixing(4)))
+else:
+    replica = Replicated(optimizer, model, learners, subgroups.members(learners.node_of, "host"))
+    algorithm = DPSGD(optimizer, model, learners, Settings(topology.create("matching", learners.nodes)), replica)
 completed = mock.patch.object(NcclGroup, "completed", autospec=True, side_effect=NcclGroup.completed).start()
 for step in range(WARM_UP + STEPS):
     if step == WARM_UP:

@@ -1,0 +1,78 @@
+"""Choose the topology for `topology="auto"`, and tell users of another topology when that choice would send less.
+
+Random pairs send a model for each pair that spans two hosts: more than four from a host of eight learners. An exact
+mean inside each host, of which a quarter crosses in each step, sends less than any all-reduce. It also keeps a learner
+on each rank, which is what makes DPSGD stable at large learning rates. results/two-hosts has the measurements.
+"""
+
+import functools
+import logging
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import fmean
+
+from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.mixing import Mixing, refusal
+from horovod_dpsgd.topology import Hierarchical, Matching
+
+log = logging.getLogger(__name__)
+
+COMPRESSION = 4.0
+MIN_WEIGHTS = 1_000_000  # a smaller model loses more by the second wait inside a host than it gains by fewer bytes
+STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
+
+
+def choose(mixing: Mixing, node_of: Sequence[int], weights: int, asynchronous: bool = False) -> tuple[str, Mixing]:
+    """Return the name of the topology that "auto" stands for, and the options to use it with.
+
+    The choice depends only on the arguments, so all learners make the same one.
+
+    Args:
+        mixing: The user's options. A `compression` among them is kept, and rules out `hierarchical`.
+        node_of: The node of each learner, in a fixed group with one rank for each learner.
+        weights: The number of trained weights.
+        asynchronous: Whether the algorithm is AD-PSGD.
+    """
+    learners_by_node = Counter(node_of).values()
+    suits_the_job = len(learners_by_node) > 1 and min(learners_by_node) > 1 and weights >= MIN_WEIGHTS
+    compressed = replace(mixing, compression=COMPRESSION)
+    suits_the_options = mixing.compression == "none" and not refusal(compressed, Hierarchical.name, asynchronous)
+    if suits_the_job and suits_the_options:
+        return Hierarchical.name, compressed
+    return Matching.name, mixing
+
+
+def suggest(algorithm: Algorithm, setting: str) -> None:
+    """Log a hint on rank 0 if "auto" would send less between hosts than this algorithm does. Collective.
+
+    Args:
+        algorithm: It trains in a fixed group, with one rank for each learner.
+        setting: How this user would ask for "auto".
+    """
+    if algorithm.topology is None:
+        return
+    learners = algorithm.learners
+    parameters = algorithm.parameters
+    mixing = algorithm.settings.mixing
+    weights = sum(p.numel() for p in parameters.parameters)
+    name, _ = choose(mixing, learners.node_of, weights, algorithm.asynchronous)
+    if name != Hierarchical.name:
+        return
+
+    steps = range(STEPS_OF_TRAFFIC * mixing.local_steps)
+    own_bytes = fmean(algorithm.bytes_sent(step, between_nodes=True) for step in steps)
+    host_bytes = sum(learners.gather_on_node(own_bytes))
+    auto_bytes = parameters.nbytes / COMPRESSION / mixing.local_steps
+    if learners.rank == 0 and auto_bytes < host_bytes:
+        _warn_once(
+            f"topology {algorithm.topology_name} sends {_megabytes(host_bytes)} from this host to others in a step, "
+            f"and {setting} would send {_megabytes(auto_bytes)}. Set ranks_per_learner=1 to hide this message"
+        )
+
+
+def _megabytes(nbytes: float) -> str:
+    return f"{nbytes / 1e6:,.1f} MB"
+
+
+_warn_once = functools.cache(log.warning)

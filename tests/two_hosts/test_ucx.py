@@ -1,0 +1,115 @@
+"""Jobs whose windows Open MPI gives to UCX, as it does with a Mellanox card. Here UCX is told to accept TCP."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+from conftest import HUNG, REPOSITORY, mpi_library, run, slow
+
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
+from two_hosts.test_launchers import mpirun_hosts
+
+pytestmark = [
+    pytest.mark.mpi,
+    pytest.mark.skipif(why_not() is not None, reason=why_not() or ""),
+    pytest.mark.skipif("HYDRA" in mpi_library(), reason=f"{mpi_library()}: the settings are Open MPI's"),
+]
+HERE = Path(__file__).parent
+TRAIN = REPOSITORY / "benchmarks/cv/train.py"
+ONE_NETWORK, TWO_NETWORKS = None, "10gbit,10gbit"
+LARGE_MODEL = ("--synthetic", "--batch-size", 8, "--set", "model_options.hidden=[1400]")
+
+# Runs a script. The last learner gets SIGTERM when the run has logged its first steps
+TERMINATED = """
+import os, runpy, signal, sys, threading, time
+def terminate(metrics):
+    while not (os.path.exists(metrics) and os.path.getsize(metrics)):
+        time.sleep(0.05)
+    os.kill(os.getpid(), signal.SIGTERM)
+del sys.argv[0]
+if os.environ["OMPI_COMM_WORLD_RANK"] == "3":
+    threading.Thread(target=terminate, args=[sys.argv[-1] + "/metrics.jsonl"], daemon=True).start()
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+
+
+def under_ucx(pml, networks, *words, status=0):
+    """Runs four learners on two hosts, and returns their output."""
+    settings = {"pml": pml, "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
+    options = [word for name, value in settings.items() for word in ("--mca", name, value)]
+    options += ["-x", "UCX_TLS", "-x", "PYTHONPATH", "-x", "OMP_NUM_THREADS"]
+    command = ["mpirun", "-np", "4", *mpirun_hosts(), *options, *map(str, words)]
+    done = run_on_host1(command, HUNG, rate=networks, env={"PYTHONPATH": str(REPOSITORY)})
+    assert done.returncode == status, done.stdout[-3000:] + done.stderr[-3000:]
+    return done.stdout + done.stderr
+
+
+def result(folder):
+    return json.loads((folder / "result.json").read_text())
+
+
+def jobs(pml, networks):
+    """One setting for CI, and the other three for the soak."""
+    settings = [(each, links) for each in ("ob1", "ucx") for links in (ONE_NETWORK, TWO_NETWORKS)]
+    cases = [setting if setting == (pml, networks) else slow(*setting) for setting in settings]
+    return pytest.mark.parametrize(("pml", "networks"), cases)
+
+
+@jobs("ob1", TWO_NETWORKS)
+def test_optimizers_come_and_go_without_growth(tmp_path, pml, networks):
+    """The learners are no forks, so that they end as a user's do."""
+    output = under_ucx(pml, networks, sys.executable, HERE / "optimizers_come_and_go.py", tmp_path)
+    assert output.count("has not grown") == 4
+
+
+@jobs("ob1", ONE_NETWORK)
+def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks):
+    run([loaded_python, str(REPOSITORY / "benchmarks/cv/mnist.py")], HUNG, 0)  # the hosts cannot download it
+    output = under_ucx(pml, networks, loaded_python, TRAIN, "--algo", "dpsgd", "--output", tmp_path)
+    assert f"through Open MPI's osc ucx and pml {pml}" in output or networks == TWO_NETWORKS  # which may be messages
+    assert "the network between hosts is TCP on eth" in output and "RDMA" not in output
+    assert result(tmp_path)["topology"] == "matching"
+    assert result(tmp_path)["heldout"]["error_percent"] < 3.5
+
+
+@jobs("ucx", ONE_NETWORK)
+def test_a_large_model_crosses_by_quarters_and_resumes_exactly_after_sigterm(loaded_python, tmp_path, pml, networks):
+    options = (*LARGE_MODEL, "--max-steps", 100_000, "--log-every", 5, "--output", tmp_path / "parts")
+    output = under_ucx(pml, networks, loaded_python, "-c", TERMINATED, TRAIN, *options, status=128 + 15)
+    assert "topology auto has chosen hierarchical with compression=4" in output
+    steps = json.loads((tmp_path / "parts/interrupted.json").read_text())["step"] + 7
+
+    resume = ("--recipe", "mnist-default", *LARGE_MODEL, "--max-steps", steps)
+    under_ucx(pml, networks, loaded_python, TRAIN, *resume, "--output", tmp_path / "parts", "--resume")
+    under_ucx(pml, networks, loaded_python, TRAIN, *resume, "--output", tmp_path / "whole")
+    parts, whole = result(tmp_path / "parts"), result(tmp_path / "whole")
+    assert (parts["topology"], parts["config"]["compression"]) == ("hierarchical", 4)
+    assert parts["heldout"] == whole["heldout"] and parts["consensus_distance"] == whole["consensus_distance"] > 0
+    weights = 784 * 1400 + 1400 + 1400 * 10 + 10
+    assert 2 * parts["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 4, rel=0.01)  # two learners
+
+
+@jobs("ucx", TWO_NETWORKS)
+def test_asynchronous_learners_share_their_counter(loaded_python, tmp_path, pml, networks):
+    options = ("--algo", "adpsgd", "--synthetic", "--max-steps", 30, "--output", tmp_path)
+    under_ucx(pml, networks, loaded_python, TRAIN, *options)
+    assert sum(result(tmp_path)["steps_by_learner"]) == 4 * 30
+
+
+IDLE_CARD = """
+import sys, torch
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.system import rdma
+rdma.CLASSES = type(rdma.CLASSES)(sys.argv[1])
+model = torch.nn.Linear(2, 2)
+dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model).close()
+"""
+
+
+def test_a_script_is_warned_if_an_rdma_card_is_idle(loaded_python, tmp_path):
+    for card, state in {"mlx5_0": "1: DOWN", "mlx5_1": "4: ACTIVE"}.items():
+        (tmp_path / "infiniband" / card / "ports/1").mkdir(parents=True)
+        (tmp_path / "infiniband" / card / "ports/1/state").write_text(state)
+    output = under_ucx("ob1", ONE_NETWORK, loaded_python, "-c", IDLE_CARD, tmp_path)
+    assert output.count("weights cross between hosts by TCP, and do not use RDMA on mlx5_1: ") == 1
