@@ -9,6 +9,7 @@ from benchmarks.measurements.stacked.learners import SimulatedLearners
 from benchmarks.measurements.step_quality.llama import Llama
 from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd import topology
+from horovod_dpsgd.algorithms import auto_topology
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.mixing import Mixing
 
@@ -26,7 +27,7 @@ class RunSettings:
     Attributes:
         method: "ddp", "dpsgd", "compressed", "slow-momentum", "diloco" or "at-mean". The last is "compressed" with all
             gradients taken at the mean weights. No real job can do that: it shows what the drift between learners
-            costs.
+            costs. "two-hosts" is what `topology="auto"` chooses for a large model on two hosts.
         width: The size of the model's hidden states.
         batch: The sequences of all learners together.
     """
@@ -55,6 +56,10 @@ def make_settings(run: RunSettings) -> Settings:
         period = round(2 * (run.learners - 1) / run.learners * COMPRESSION / 4)
         mixing = Mixing(local_steps=period, outer_lr=run.outer_lr, outer_momentum=run.outer_momentum)
         return Settings.of(topology.Complete(run.learners), mixing, clip_norm=CLIP_NORM)
+    if run.method == "two-hosts":
+        node_of = [2 * rank // run.learners for rank in range(run.learners)]
+        graph = topology.Hierarchical(run.learners, run.seed, node_of)
+        return Settings.of(graph, Mixing(auto_topology.COMPRESSION), clip_norm=CLIP_NORM, rescale_updates=True)
     return Settings.of(
         topology.Matching(run.learners, run.seed),
         Mixing(compression="none" if run.method == "dpsgd" else COMPRESSION),
