@@ -57,12 +57,12 @@ class Turn(NamedTuple):
 
     Attributes:
         models: What has left the host, with headers and retransmissions, over the size of the weights.
-        retransmitted: The share of TCP's segments that were sent again.
+        timeouts: How often a TCP connection has stood still until its retransmission timer expired.
     """
 
     seconds: float
     models: float
-    retransmitted: float
+    timeouts: float
 
 
 def main() -> None:
@@ -84,7 +84,7 @@ def arguments() -> argparse.Namespace:
     parser = OneLineParser("python -m benchmarks.measurements.between_hosts.step_time", description=__doc__)
     parser.add_argument("--seconds", type=float, default=0.34, help="of computation in a step (default: %(default)s)")
     parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
-    parser.add_argument("--steps", type=count, default=8, help="in a turn (default: %(default)s)")
+    parser.add_argument("--steps", type=count, default=6, help="in a turn (default: %(default)s)")
     parser.add_argument("--turns", type=count, default=3, help="of each method (default: %(default)s)")
     parser.add_argument("--link", default="", help="a description of the link, for --output")
     parser.add_argument("--output", type=Path, metavar="FILE.jsonl", help="append a line for each method")
@@ -93,8 +93,9 @@ def arguments() -> argparse.Namespace:
 
 def take_turn(method: str, learners: Learners, seconds: float, steps: int) -> Turn:
     """Train a new model by one method. Collective."""
-    torch.manual_seed(0)
+    torch.manual_seed(0)  # Horovod does not copy rank 0's weights by itself
     model = nn.Sequential(*(SleepingLayer(seconds / LAYERS) for _ in range(LAYERS)))
+    torch.manual_seed(learners.rank)  # for its own batches
     network, optimizer, close = wrap(method, model)
 
     def train(steps: int) -> None:
@@ -106,17 +107,16 @@ def take_turn(method: str, learners: Learners, seconds: float, steps: int) -> Tu
 
     train(WARMUP_STEPS)
     bytes_before = bytes_sent()
-    segments_before, repeated_before = tcp_segments()
+    timeouts_before = tcp_timeouts()
     start = time.perf_counter()
     train(steps)
     elapsed = time.perf_counter() - start
     sent = bytes_sent() - bytes_before
-    segments, repeated = tcp_segments()
+    timeouts = tcp_timeouts() - timeouts_before
     close()
 
     model_bytes = sum(p.nbytes for p in model.parameters())
-    retransmitted = (repeated - repeated_before) / max(1, segments - segments_before)
-    return Turn(elapsed / steps, sent / steps / model_bytes, retransmitted)
+    return Turn(elapsed / steps, sent / steps / model_bytes, timeouts / steps)
 
 
 def wrap(method: str, model: nn.Module) -> tuple[nn.Module, torch.optim.Optimizer, Callable[[], None]]:
@@ -134,25 +134,24 @@ def wrap(method: str, model: nn.Module) -> tuple[nn.Module, torch.optim.Optimize
     return model, decentralized, decentralized.close
 
 
-def tcp_segments() -> tuple[int, int]:
-    """Return how many segments this host's TCP has sent for the first time, and how many again."""
-    lines = Path("/proc/net/snmp").read_text().splitlines()
-    names, values = (line.split() for line in lines if line.startswith("Tcp:"))
-    counters = dict(zip(names, values, strict=True))
-    return int(counters["OutSegs"]), int(counters["RetransSegs"])
+def tcp_timeouts() -> int:
+    """Return how many retransmission timeouts this host's TCP connections have had."""
+    lines = Path("/proc/net/netstat").read_text().splitlines()
+    names, values = (line.split() for line in lines if line.startswith("TcpExt:"))
+    return int(values[names.index("TCPTimeouts")])
 
 
 def report(turns: dict[str, list[Turn]], args: argparse.Namespace, learners: Learners) -> None:
     """Print a table of medians, and append the turns to the output file."""
     medians = {method: Turn(*map(statistics.median, zip(*own, strict=True))) for method, own in turns.items()}
     first = args.methods[0]
-    print(f"| Method | Seconds per step | Over {first} | Models that leave a host | Retransmitted |")
+    print(f"| Method | Seconds per step | Over {first} | Models that leave a host | TCP timeouts per step |")
     print("|---|---|---|---|---|")
     for method, median in medians.items():
         seconds = [turn.seconds for turn in turns[method]]
         time_taken = f"{median.seconds:.2f} ({min(seconds):.2f} to {max(seconds):.2f})"
         ratio = median.seconds / medians[first].seconds
-        print(f"| {method} | {time_taken} | {ratio:.2f} | {median.models:.2f} | {100 * median.retransmitted:.1f} % |")
+        print(f"| {method} | {time_taken} | {ratio:.2f} | {median.models:.2f} | {median.timeouts:.1f} |")
     if args.output:
         store = ResultStore(args.output, packages=("torch", "horovod", "mpi4py"))
         settings = {"link": args.link, "computation": args.seconds, "ranks": learners.size, "steps": args.steps}
