@@ -1,4 +1,4 @@
-# make env|demo|demo-rates|quick|check|test|test-torch|test-nccl|soak|lint|docs|samples|dist|clean
+# make env|demo|demo-rates|quick|check|test|test-torch|test-nccl|soak|lint|reference|docs|samples|dist|clean
 #      [MPI=openmpi|mpich|system] [HOROVOD=nccl|cpu] [PYTHON=python3.13] [TORCH_VERSION=2.10.0|auto] [TORCH_INDEX=URL]
 
 MPI ?=
@@ -38,7 +38,7 @@ IN_TOOLS = . $(TOOLS)/bin/activate &&
 # The site has the layout of the repository, so that a relative link works in both.
 SITE = *.md CITATION.cff LICENSE benchmarks docs examples horovod_dpsgd hostfiles patches results tests tools
 
-.PHONY: help env demo demo-rates quick check test test-torch test-nccl soak lint docs samples dist clean
+.PHONY: help env demo demo-rates quick check test test-torch test-nccl soak lint reference docs samples dist clean
 .DEFAULT_GOAL := help
 
 help:
@@ -52,6 +52,7 @@ help:
 	@echo "make test-nccl   build Horovod with NCCL in build/horovod-nccl, and train with it on simulated GPUs"
 	@echo "make soak   only what make test leaves out: slow tests, and the long forms of others"
 	@echo "make lint   ruff and its formatter, mypy and import-linter"
+	@echo "make reference   write the public signatures and docstrings into docs/reference.md"
 	@echo "make docs   build the site in build/site; a broken link is an error"
 	@echo "make samples COMMIT=HEAD   let a commit write the small runs and states that make test resumes"
 	@echo "make dist   build and check the sdist and the wheel, in dist/"
@@ -127,6 +128,9 @@ $(TOOLS)/installed: tools/requirements.txt
 	$(PYTHON) -m venv $(TOOLS)
 	$(IN_TOOLS) pip install -q -r $<
 	touch $@
+
+reference:
+	$(PYTHON) tools/api_reference.py
 
 docs: $(TOOLS)/installed
 	rm -rf build/pages && mkdir -p build/pages && ln -sr $(SITE) build/pages

@@ -1,14 +1,17 @@
 """The Markdown files: links resolve, and the pages that list something are complete."""
 
 import ast
+import importlib
 import re
 from functools import cache
 from pathlib import Path
+from typing import get_args
 
+import pytest
 from conftest import REPOSITORY
 
 from horovod_dpsgd import __version__, mixing
-from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.config.recipe import Legacy, Recipe
 
 FOLDERS = ("docs", "examples", "results", "benchmarks", "hostfiles", "patches")
 PAGES = [*REPOSITORY.glob("*.md"), *(page for name in FOLDERS for page in (REPOSITORY / name).rglob("*.md"))]
@@ -42,6 +45,11 @@ def test_every_recipe_key_is_described():
     assert set(described) == {*Recipe.model_fields, "lr_scale", "synthetic_lr", "default_decay_gamma"}
 
 
+def test_every_value_of_legacy_is_described():
+    section = prose(REPOSITORY / "docs/formats.md").partition("# Old runs keep their behavior")[2]
+    assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == set(get_args(Legacy))
+
+
 def test_the_table_of_combinations_names_exactly_the_refused_pairs():
     features = {  # the others have the same name in the table and in `mixing.REFUSED`
         "asynchronous=True": "asynchronous",
@@ -62,35 +70,64 @@ def test_the_table_of_combinations_names_exactly_the_refused_pairs():
     assert described == set(map(frozenset, mixing.REFUSED))
 
 
-def definition(module: str, name: str) -> ast.AST:
-    """Finds a name in the source, as the site does: importing the frameworks would take long."""
-    path = REPOSITORY / module.replace(".", "/")
-    tree = ast.parse((path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text())
-    if (path / f"{name}.py").exists():
-        return ast.parse((path / f"{name}.py").read_text())
-    for node in ast.walk(tree):
-        if isinstance(node, ast.ImportFrom) and any(alias.name == name for alias in node.names):
-            return definition(node.module, name)
-    return next(node for node in tree.body if getattr(node, "name", None) == name)
+@pytest.fixture
+def api_reference(monkeypatch):
+    monkeypatch.syspath_prepend(REPOSITORY / "tools")
+    return importlib.import_module("api_reference")
 
 
-def test_the_reference_describes_every_argument():
-    text = (REPOSITORY / "docs/reference.md").read_text()
-    entries = re.findall(r"^::: (\S+)\.(\w+)\n(?: +options:\n +members: \[(.*)])?", text, re.MULTILINE)
+def test_the_reference_is_current(api_reference):
+    page = api_reference.PAGE.read_text()
+    assert page == api_reference.updated(page), "a public signature or docstring has changed: run `make reference`"
+
+
+def test_the_reference_shows_a_function_as_it_is_defined(api_reference):
+    source = """
+def fit(model: Module, steps: int = 3, *, mode: str = "fast", **options: Any) -> float:
+    '''Train the model.
+
+    Args:
+        steps: How long,
+            in steps: at least one.
+        **options: Passed on.
+    '''
+"""
+    (function,) = ast.parse(source).body
+    expected = 'fit(model: Module, steps: int = 3, *, mode: str = "fast", **options: Any) -> float'
+    assert api_reference.signature(function) == expected
+    assert api_reference.markdown(function).splitlines() == [
+        "Train the model.",
+        "",
+        "**Args**",
+        "",
+        "* `steps`: How long, in steps: at least one.",
+        "* `**options`: Passed on.",
+    ]
+
+
+def undescribed(function: ast.FunctionDef, docstring: str | None) -> list[str]:
+    """The arguments that the docstring leaves out. A sentence may describe up to three."""
+    if not docstring:
+        return ["no docstring"]
+    arguments = {node.arg for node in ast.walk(function.args) if isinstance(node, ast.arg)} - {"self", "cls"}
+    described = re.findall(r"^    \**(\w+):", docstring.partition("Args:")[2], re.MULTILINE)
+    if len(arguments) <= 3:
+        described += re.findall(r"`\**(\w+)`", docstring)
+    return sorted(arguments - set(described))
+
+
+def test_the_reference_describes_every_argument(api_reference):
+    entries = api_reference.entries(api_reference.PAGE.read_text())
     missing = []
-    for module, name, members in entries:
-        node = definition(module, name)
-        for function in [node] if isinstance(node, ast.FunctionDef) else node.body:
-            if not isinstance(function, ast.FunctionDef):
-                continue
-            is_listed = function.name in members.split(", ") if members else not function.name.startswith("_")
-            if is_listed or function.name == "__init__":
-                docstring = ast.get_docstring(node if function.name == "__init__" else function) or ""
-                arguments = {a.arg for a in ast.walk(function.args) if isinstance(a, ast.arg)} - {"self", "cls"}
-                described = re.findall(r"^    \**(\w+):", docstring.partition("Args:")[2], re.MULTILINE)
-                described += re.findall(r"`\**(\w+)`", docstring) if len(arguments) <= 3 else []  # in a sentence
-                missing += [f"{name}.{function.name}: {argument}" for argument in arguments - set(described)]
-                missing += [f"{name}.{function.name}: no docstring"] * (not docstring)
+    for entry in entries:
+        documented = [(member, member) for member in entry.members()]  # a function, and what holds its docstring
+        if isinstance(entry.node, ast.FunctionDef):
+            documented.append((entry.node, entry.node))
+        elif "__init__" in entry.functions():
+            documented.append((entry.functions()["__init__"], entry.node))
+        for function, holder in documented:
+            for argument in undescribed(function, ast.get_docstring(holder)):
+                missing.append(f"{entry.name}.{function.name}: {argument}")
     assert entries and not missing, "\n".join(missing)
 
 
@@ -116,8 +153,12 @@ def test_the_source_has_every_message_that_troubleshooting_quotes():
     assert quoted and not missing, "\n".join(missing)
 
 
-def test_the_changelog_begins_with_this_version():
-    assert re.findall(r"^## (\S+)", prose(REPOSITORY / "CHANGELOG.md"), re.MULTILINE)[0] == __version__
+def test_the_changelog_begins_with_this_version_and_dates_each_release():
+    headings = re.findall(r"^## (.*)", prose(REPOSITORY / "CHANGELOG.md"), re.MULTILINE)
+    if headings[0] == "Unreleased":
+        del headings[0]
+    assert headings[0].split()[0] == __version__
+    assert all(re.fullmatch(r"[\d.]+ \(\d{4}-\d\d-\d\d\)", heading) for heading in headings), headings
 
 
 def test_ci_runs_every_python_that_the_package_claims():
