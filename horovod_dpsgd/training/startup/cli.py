@@ -44,7 +44,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     Args:
         description: The text that `--help` begins with.
         tasks: For each `task` name of the recipes, a callable that creates the `Task`. It receives the `Recipe`, and
-            whether this learner may download missing data, which one learner of each node does first.
+            whether this learner may download missing data, which one learner of each host does first.
         recipe_folder: The folder in which `--recipe NAME` finds `NAME.yaml`.
         default_recipe: The recipe to use without `--recipe`.
     """
