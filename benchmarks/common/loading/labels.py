@@ -78,6 +78,12 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
     return tuple(sorted(names, key=int) if all(name.removeprefix("-").isdecimal() for name in names) else names)
 
 
+def class_warnings(counts: Counter[str]) -> Iterator[str]:
+    """Yield each of the `doubts` as a line for the user."""
+    for doubt in doubts(counts):
+        yield f"warning: {doubt}"
+
+
 def doubts(counts: Counter[str]) -> Iterator[str]:
     """Yield a line for each reason to suspect that some of these classes are not meant as classes."""
     names = sorted(counts, key=str.casefold)

@@ -172,8 +172,8 @@ def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> 
     if not heldout:
         kind = "groups" if group_column else "texts"
         raise DataError(f"{data}: no class has two different {kind}, so none can be held out")
-    for doubt in labels.doubts(counts):
-        say(f"warning: {doubt}")
+    for warning in labels.class_warnings(counts):
+        say(warning)
     return train, heldout, classes
 
 

@@ -101,7 +101,15 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
     """
     attendance = {"step": 0, "samples": 0, "hosts": {}, "missed": {}}
     to_10 = _adding(classes=pack_json([]), base=pack_json(left_out), attendance=attendance)
-    return _apply({10: to_10, 11: _adding(step=0, best=None)}, state, "the job's state")
+    steps = {10: to_10, 11: _adding(step=0, best=None), 14: _elastic_state_to_14}
+    return _apply(steps, state, "the job's state")
+
+
+def _elastic_state_to_14(state: Keys) -> Keys:
+    """A joining learner compares its recipe with the one in the state, so both must gain the same `legacy`."""
+    if "legacy" not in state["recipe"]:
+        return state
+    return state | {"recipe": _recipe_to_14(state["recipe"])}
 
 
 def result(keys: Keys, path: Path) -> Keys:
