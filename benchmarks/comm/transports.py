@@ -57,7 +57,7 @@ def main() -> None:
 
 def _compare(model: str, stopwatch: measure.Stopwatch, output: Output) -> None:
     learners = stopwatch.learners
-    (graph, calls) = MODELS[model]
+    graph, calls = MODELS[model]
     workload = models.make(model, GLOBAL_BATCH[model] // learners.size, IMAGE_SIZE, seed=learners.rank)
     with choosing(MESSAGES):  # the buffers that MPI keeps for Put are to count as its memory
         steps = AlgorithmSteps(workload, "dpsgd", learners, graph, Mixing())

@@ -120,7 +120,8 @@ class Decentralized(Adaptable):
 
         The optimizer is read now: another thread may need a codec in a step, while rescaling splits the groups.
         """
-        if not (ratio := self.settings.compression_ratio):
+        ratio = self.settings.compression_ratio
+        if not ratio:
             return partial(CopyCodec, self.part, bool(self.settings.compressed))
         groups = self._groups_of(self._origins)
         topology = topology or self.topology

@@ -44,7 +44,7 @@ class Model(nn.Module):
 def check_training(title: str, nbytes: int, device: str, ranks: int, repeat: bool, **options: Any) -> list[Finding]:
     """Train learners of `ranks` ranks with `options`. repeat: also on the CPU, with a second optimizer. Collective."""
     job = dpsgd.init()
-    (learner, rank) = divmod(dpsgd.rank(), ranks)
+    learner, rank = divmod(dpsgd.rank(), ranks)
     noise = torch.randn(TENSORS, max(nbytes // 4 // TENSORS, 2**12), generator=torch.Generator().manual_seed(learner))
     gradient = noise + 2 * rank - (ranks - 1)  # these offsets cancel only if the learner averages its gradients
     train = partial(_train, gradient, STEPS if options else PLAIN_STEPS, options | {"ranks_per_learner": ranks})

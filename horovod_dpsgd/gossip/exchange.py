@@ -48,13 +48,19 @@ class Exchange(ABC):
 
     The parameters keep their memory.
 
-    compressed: the codec that makes the messages. True stands for copies in bfloat16, and False for exact ones.
-    ahead: nothing changes the weights between `publish` and `mix`, as in the training loop.
-    delay: the steps between publishing and mixing. Exchanges must be more than this many steps apart.
-    is_unchanged: whether the weights are known to be the published ones, which spares `mix` a comparison.
-    keeps_weights: whether the next exchange leaves this learner's weights as they are.
-    exposed_seconds: exposed communication of the last step: time spent copying, waiting and mixing.
-    route: how the weights travel, in words.
+    Args:
+        learners: The ranks that exchange weights.
+        parameters: The weights.
+        topology: Who averages with whom in each step.
+        compressed: The codec that makes the messages. True stands for copies in bfloat16, and False for exact ones.
+        ahead: Whether nothing changes the weights between `publish` and `mix`, as in the training loop.
+        delay: The steps between publishing and mixing. Exchanges must be more than this many steps apart.
+
+    Attributes:
+        is_unchanged: Whether the weights are known to be the published ones, which spares `mix` a comparison.
+        keeps_weights: Whether the next exchange leaves this learner's weights as they are.
+        exposed_seconds: The time that the last step has spent copying, waiting and mixing.
+        route: How the weights travel, in words.
     """
 
     route: str
@@ -97,8 +103,10 @@ class Exchange(ABC):
     def restart(self, step: int) -> None:
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""
         self.step = step
-        self.exposed_seconds = self._publishing_seconds = 0.0
-        self.keeps_weights = self.is_unchanged = False
+        self.exposed_seconds = 0.0
+        self._publishing_seconds = 0.0
+        self.keeps_weights = False
+        self.is_unchanged = False
         self._copied_at: int | None = None  # the step for which the weights were copied last
         self._published = step - 1  # the last step whose weights others can read
         self._due = step - 1  # the step that mixes the weights that were published last
@@ -111,14 +119,17 @@ class Exchange(ABC):
     def publish(self, message: Tensor | None = None) -> None:
         """Let others read the current weights, if an exchange is due. Only the first call in a step has an effect.
 
-        message: the result of `in_flight` before a restart, to publish in place of the current weights.
+        Args:
+            message: The result of `in_flight` before a restart, to publish in place of the current weights.
         """
         if self._published == self.step:
             return
         start = time.perf_counter()
-        due = range(max(self.step, self._due + 1), self.step + self.delay + 1)
-        if (next_due := next(filter(self.is_due, due), None)) is not None:
-            self._due, self._copied_at = next_due, self.step if message is None else None
+        steps_to_send_for = range(max(self.step, self._due + 1), self.step + self.delay + 1)
+        next_due = next(filter(self.is_due, steps_to_send_for), None)
+        if next_due is not None:
+            self._due = next_due
+            self._copied_at = self.step if message is None else None
             self._own = self._copy_out(message)
             self._start()
         self._published = self.step
@@ -126,7 +137,9 @@ class Exchange(ABC):
 
     def in_flight(self) -> Tensor | None:
         """Return this learner's message of an earlier step that is still to be mixed, or None."""
-        return self._own if self.delay and self._due >= self.step and self._copied_at != self.step else None
+        if self.delay and self._due >= self.step and self._copied_at != self.step:
+            return self._own
+        return None
 
     def postpone(self) -> None:
         """Send nothing more for this step. If it is mixed later, changes of the weights until then are kept."""
@@ -146,16 +159,21 @@ class Exchange(ABC):
         self.is_unchanged = self._equals_published()
         if not self.is_unchanged:
             are_near = map(_is_near, self.parameters.parameters, self.parameters.views(self._own))
-            self.keeps_weights = not (torch.stack([*are_near]).all() if self._gpu else all(are_near))
+            if self._gpu:  # so that the host waits for the GPU only once
+                self.keeps_weights = not torch.stack(list(are_near)).all()
+            else:
+                self.keeps_weights = not all(are_near)
         self._publishing_seconds += time.perf_counter() - start
         return self.keeps_weights
 
     def mix(self) -> bool:
         """Wait for the others' weights, and mix them into the model's, in place. Returns whether that was due."""
-        self.is_unchanged |= self.ahead or self._published != self.step
+        if self.ahead or self._published != self.step:
+            self.is_unchanged = True
         self.publish()
         start = time.perf_counter()
-        if is_due := self.is_due(self.step):
+        is_due = self.is_due(self.step)
+        if is_due:
             with timeline.section("waiting_for_partners"):
                 self._wait_for_others()
             if not self.keeps_weights:
@@ -165,7 +183,8 @@ class Exchange(ABC):
         self.is_unchanged = False
         self._end()
         for later in range(self.codec.observed_updates):
-            if self.is_due(due := self.step + later + self.delay):
+            due = self.step + later + self.delay
+            if self.is_due(due):
                 self.codec.observe(self._number(due), later + 1, self.parameters.parameters)
         self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
         return is_due
@@ -211,8 +230,9 @@ class Exchange(ABC):
             self._has_warned = True
             log.warning(
                 "learner %d, step %d: others have weights that are not finite, which are left out of the average",
-                self.learners.rank, self.step,
-            )  # fmt: skip
+                self.learners.rank,
+                self.step,
+            )
         return are_finite or self._gpu is not None
 
     def _mix_block(self, block: Block) -> None:
@@ -232,7 +252,8 @@ class Exchange(ABC):
 
     def _rounded_mean(self, mean: Tensor, threshold: float, start: int = 0) -> Tensor:
         """Turn a part of a group's mean into this learner's mixed weights, in place. See `Rounding.round_mean_`."""
-        if (strength := self.topology.strength(self.step)) != 1:
+        strength = self.topology.strength(self.step)
+        if strength != 1:
             mean.mul_(strength).add_(self._own[start : start + len(mean)], alpha=1 - strength)
         return self._rounding.round_mean_(mean, threshold, start)
 
@@ -249,7 +270,9 @@ class Exchange(ABC):
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Return the bytes that this learner sends at `step`, or others read from it.
 
-        between_nodes: count only what goes to other nodes.
+        Args:
+            step: The step to count.
+            between_nodes: Count only what goes to other nodes.
         """
 
     def close(self) -> None:
@@ -279,7 +302,8 @@ class Exchange(ABC):
 
     def _copy_out(self, message: Tensor | None) -> Tensor:
         """Write the message to the buffer of the next exchange; return it on the parameters' device."""
-        own = buffer = self._buffer(self._due)
+        buffer = self._buffer(self._due)
+        own = buffer
         if buffer.device != self.parameters.device:
             if self._on_device is None:
                 self._on_device = torch.zeros_like(buffer, device=self.parameters.device)
@@ -365,7 +389,8 @@ def mix_into(out: list[Tensor], terms: Sequence[list[Tensor]], coefficients: Seq
 
     Each term is a list of tensors with the shapes and dtypes of `out`. A term with coefficient 0 is not read.
     """
-    terms, coefficients = zip(*((term, c) for term, c in zip(terms, coefficients, strict=True) if c), strict=True)
+    terms = [term for term, coefficient in zip(terms, coefficients, strict=True) if coefficient]
+    coefficients = tuple(coefficient for coefficient in coefficients if coefficient)
     if coefficients == (1.0,):
         torch._foreach_copy_(out, terms[0])
         return

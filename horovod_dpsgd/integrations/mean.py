@@ -116,7 +116,7 @@ class Mean:
             try:
                 yield
             finally:
-                (self._contexts, self.is_pinned) = before
+                self._contexts, self.is_pinned = before
                 self.is_left_out = False
 
     @contextmanager

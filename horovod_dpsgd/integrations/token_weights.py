@@ -29,7 +29,7 @@ class TokenWeights:
         """Return Trainer's `num_items_in_batch` for a step that has so many tokens in so many batches."""
         tokens = torch.as_tensor(tokens, dtype=torch.float32)
         count = tokens.mean().item()
-        self._steps = self._steps + 1
+        self._steps += 1
         self._per_batch += (count / batches - self._per_batch) / min(self._steps, MEMORY)
         expected = max(1.0, self._per_batch * batches)
         # Many losses accept this argument and ignore it. Its gradient shows whether they have used it

@@ -52,8 +52,8 @@ class Timeline:
         """Return the sums, as far as the GPU has come. Call it now and then, which frees the events."""
         marks = self._marks
         while len(marks) > 1 and (not self._stream or marks[1][0].query()):
-            (start, activity) = marks.popleft()
-            (end, _) = marks[0]
+            start, activity = marks.popleft()
+            end, _ = marks[0]
             self._seconds[activity] += start.elapsed_time(end) / 1e3 if self._stream else end - start
         return dict(self._seconds)
 

@@ -102,7 +102,7 @@ class Run:
     def note(self) -> str:
         """What a run with a `shortfall` has trained."""
         note = f"{self.folder}: {what_was_trained(self.result)}"
-        (evaluated, _) = self.curve("heldout_loss")
+        evaluated, _ = self.curve("heldout_loss")
         if self.result["ended"] != "interrupted":
             return note
         evaluation = f"last evaluated at step {evaluated[-1]}" if len(evaluated) else "never evaluated"

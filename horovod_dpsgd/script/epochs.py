@@ -99,7 +99,7 @@ class Epochs:
                 position = self._position()
                 stop_at(min((position // self._steps + 1) * self._steps, last) - position + self._step())
                 progress.began_at = None
-                progress.pending = progress.pending + 1
+                progress.pending += 1
                 yield batch
                 position = self._position()
                 began = position if progress.began_at is None else progress.began_at + position - self._step()

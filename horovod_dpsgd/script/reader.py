@@ -55,13 +55,13 @@ class Reader:
                     if self._batches is None or is_behind:
                         self._batches = self._open() if self._taken and not is_behind else self._seek()
                     batch = next(self._batches)
-                self._taken = self._taken + 1
+                self._taken += 1
                 positions.passes = self._pass
                 self._left_at = _marks(self._batches) if self._to_watch else None
                 yield batch
         self._batches = None
         self._left_at = None
-        self._pass = self._pass + 1
+        self._pass += 1
 
     def _warn_if_read_by_script(self) -> None:
         if self._left_at is not None:
@@ -95,7 +95,7 @@ class Reader:
             skipped = sum(1 for _ in islice(batches, unwanted))
             if skipped in (0, unwanted):
                 return batches
-            self._pass = self._pass + 1
+            self._pass += 1
             unwanted = unwanted - skipped
 
     def _open(self, first: int = 0) -> Iterator[Any]:

@@ -58,7 +58,7 @@ class StepRecord:
 
         The sums are in float64; the times are NaN if it took no step in that range. The stored losses are cleared.
         """
-        (steps, losses, times) = self.take()
+        steps, losses, times = self.take()
         sums = torch.zeros(end - first, dtype=torch.float64)
         return sums.index_add_(0, torch.tensor(steps, dtype=torch.int64) - first, losses), times
 

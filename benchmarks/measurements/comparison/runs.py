@@ -92,7 +92,7 @@ def measure_all(runs: Sequence[PlannedRun], path: Path, data_dir: Path | None, j
             try:
                 result = store.append(vars(run) | future.result() | {"jobs": jobs, "text": text.name})
             except (MachineError, TimeoutExpired) as error:
-                failed = failed + 1
+                failed += 1
                 outcome = f"FAILED: {error}"
             else:
                 outcome = f"loss {result['losses'][-1]} after {result['batches'][-1]:.0f} batches"

@@ -38,7 +38,7 @@ COLUMNS = {"batches": 0, "time spent computing, %": 1, "MB that a site sends": 1
 
 
 def learn(args: argparse.Namespace) -> None:
-    (kind, compression) = args.learner[0].split()
+    kind, compression = args.learner[0].split()
     seed = int(args.learner[1])
     folder = Path(args.learner[2])
     keys = {"device": "cpu", "max_steps": args.steps, "warmup": args.steps // 4}
@@ -65,7 +65,7 @@ def learn(args: argparse.Namespace) -> None:
         torch.nn.utils.clip_grad_norm_(model.parameters(), recipe.clip_norm or math.inf)
         time.sleep(max(0, before + STEP_SECONDS - time.perf_counter()) if options["asynchronous"] else 0)
         computing = computing + time.perf_counter() - before
-        taken = taken + 1
+        taken += 1
         optimizer.param_groups[0]["lr"] = schedule(optimizer.steps_taken)
         optimizer.step()
     own = [taken * dpsgd.size(), 100 * computing / (time.perf_counter() - started), (bytes_sent() - sent_before) / 1e6]

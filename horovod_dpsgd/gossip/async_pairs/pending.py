@@ -111,7 +111,7 @@ class PendingWeights:
         """Forget the corrections so far, and those of the messages in flight."""
         with self._lock:
             self._corrections.clear()
-            self._restarts = self._restarts + 1
+            self._restarts += 1
             self.is_open = True
             self._follow_model()
 

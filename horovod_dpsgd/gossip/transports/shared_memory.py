@@ -177,7 +177,7 @@ def lack_of_space(learners: Learners, nbytes: int) -> str:
         trial.free()
     sizes, spaces = zip(*learners.gather_on_node((nbytes, free_space(folder))), strict=True)
     needed = sum(sizes)
-    (free, limit) = min(spaces)
+    free, limit = min(spaces)
     if needed <= share * free:
         return ""
     remedies = {CGROUP: ", or ask for more memory (docker: --memory, Slurm: --mem)", "": ""}

@@ -183,7 +183,7 @@ class TrainingLoader:
         if self._loaded and (first := self.position(self._loaded[0]) // self.steps) != self._loaded[0] // self.steps:
             log.warning("the number of places has changed: start the loop at epoch %d, not by the step", first)
         optimizer = self._accelerator.mean.optimizers[0]
-        (epoch, batches) = next(self._epochs())
+        epoch, batches = next(self._epochs())
         usage = optimizer.participant.usage
         before = usage.steps
         for batch in batches if number >= epoch else ():

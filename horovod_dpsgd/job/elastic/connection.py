@@ -101,7 +101,7 @@ class Connection:
         written = 0
         history = deque[tuple[float, int]]()  # recent times, and the bytes that were acknowledged by then
         while written < len(memory):
-            (in_flight, round_trip) = self._flight()
+            in_flight, round_trip = self._flight()
             now = time.monotonic()
             history.append((now, written - in_flight))
             while history[0][0] < now - 2 * round_trip - QUEUE_SECONDS:
@@ -144,8 +144,8 @@ class Connection:
 
     def local_route(self) -> list[Any] | None:
         """If both ends have one IP address, return what both see alike unless a tunnel or a network is between."""
-        (own, own_port, *_) = self._socket.getsockname()
-        (other, other_port, *_) = self._socket.getpeername()
+        own, own_port, *_ = self._socket.getsockname()
+        other, other_port, *_ = self._socket.getpeername()
         return [boot_id(), own, *sorted([own_port, other_port])] if own == other else None
 
     def interrupt(self, reason: str | None = None) -> None:

@@ -45,9 +45,10 @@ class LeftOver(SystemExit):
 class Lifecycle:
     """Decides whether this learner may keep training, and what its exit means for the job.
 
-    writer: follows who is first. This class withholds that role from a learner that is cut off or left over.
-    signals: those that the script defers until its next checkpoint.
-    has_good_mean: whether the script has got a mean of good weights since its last step.
+    Attributes:
+        writer: Follows who is first. This class withholds that role from a learner that is cut off or left over.
+        signals: Those that the script defers until its next checkpoint.
+        has_good_mean: Whether the script has got a mean of good weights since its last step.
     """
 
     def __init__(self, network: Network) -> None:
@@ -122,7 +123,8 @@ class Lifecycle:
     def is_first(self, may_wait: bool = True) -> bool:
         """Return whether this learner may write now. It may have been suspended or cut off since its last step.
 
-        may_wait: whether to wait for the quorum. If not, a learner without it is not first.
+        Args:
+            may_wait: Whether to wait for the quorum. If not, a learner without it is not first.
         """
         may_write = not (self._is_aborted or self.better_run_id()) and (may_wait or self._has_quorum())
         if may_write:
@@ -342,7 +344,11 @@ class Lifecycle:
         return None if self.is_done() else LOST_WRITER
 
     def _decide_outcome(self, training: dict[int, Peer]) -> str | None:
-        """training: the other learners when this one's script ended. Returns why the job has not succeeded."""
+        """Decide how the job has ended. Returns why it has not succeeded.
+
+        Args:
+            training: The other learners when this one's script ended.
+        """
         step = self._network.status.step
         if any(peer.status.stage == Stage.TRAINING and peer.status.step > step for peer in training.values()):
             return f"it has ended at step {step}, but another learner trained on until it was lost"

@@ -44,9 +44,11 @@ class PlaceTaken(MachineError):
 class Membership:
     """This learner's part in a job. Where it waits to join, it exits with status 0 if the job has ended.
 
-    mean_index: returns the index before the means that follow a step (see `MeanIndex`).
-    averaged_with: the places that counted in the last mean of the weights.
     Raises StallError if the others cannot be found, and MachineError if the place that was asked for is taken.
+
+    Attributes:
+        mean_index: Returns the index before the means that follow a step (see `MeanIndex`).
+        averaged_with: The places that counted in the last mean of the weights.
     """
 
     def __init__(self, network: Network) -> None:
@@ -225,7 +227,11 @@ class Membership:
         return mean
 
     def wait_for_job(self, step: int) -> bool:
-        """Return True when a state can be fetched, or False if this learner is to begin. step: of its checkpoint."""
+        """Return True when a state can be fetched, or False if this learner is to begin.
+
+        Args:
+            step: The step of this learner's checkpoint.
+        """
         self._note_joined()
         self.network.announce(stage=Stage.READY, step=step, run_id=0)
         earlier_size = self.lifecycle.earlier_size()
@@ -438,7 +444,10 @@ class Membership:
     def fetch(self, part: str, most: int = 1, **details: Any) -> list[Any]:
         """Return the replies of at `most` so many `donors`; none if there are none, or they wait for this learner.
 
-        details: more entries of the request. Raises ModelError if the job has a state that cannot be sent.
+        Raises ModelError if the job has a state that cannot be sent.
+
+        Args:
+            details: More entries of the request.
         """
         while (donors := self.wait_for_donors()[:most]) and not any(map(self._is_awaited_by, donors)):
             replies = self._ask(donors, {"part": part} | details)

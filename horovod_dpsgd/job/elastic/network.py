@@ -42,18 +42,21 @@ EMPTY_WARNING_SECONDS = 60.0  # seconds after which empty places are reported
 class Network(Discovery):
     """This learner's links. The network's thread keeps them up until `leave` or `close`.
 
-    has_reunited: whether a link to a learner that trains was made while this one trained.
-    found_ahead: the learners of its run that were far ahead when a link to them was made while this one trained. Maps
-        their start times to its own step then. An asynchronous learner clears it when it has a share of their weights.
-    was_suspended: whether this process was paused for so long that others may have dropped it.
-    suspended_at: its step when that last happened. parted_at: its step when it last lost a learner that had trained.
-    saving_what: which checkpoint this learner's means are for; empty if they are the script's.
-    handlers: by a tag's first element, a function that gets such messages instead of the peer's inbox. It runs on the
-        network's thread with `changed` held, so it may post an answer but must not wait. It reads the header with
-        `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
-    spare: receive buffers for reuse. Receiving into new memory would cost a page fault for every page.
-    stall_timeout: seconds for which this learner may keep others waiting (0: forever).
-    next_run_id: while this learner fetches the state of another run, that run's ID; otherwise 0.
+    Attributes:
+        has_reunited: Whether a link to a learner that trains was made while this one trained.
+        found_ahead: The learners of its run that were far ahead when a link to them was made while this one trained.
+            Maps their start times to its own step then. An asynchronous learner clears it when it has a share of their
+            weights.
+        was_suspended: Whether this process was paused for so long that others may have dropped it.
+        suspended_at: Its step when that last happened.
+        parted_at: Its step when it last lost a learner that had trained.
+        saving_what: Which checkpoint this learner's means are for; empty if they are the script's.
+        handlers: By a tag's first element, a function that gets such messages instead of the peer's inbox. It runs on
+            the network's thread with `changed` held, so it may post an answer but must not wait. It reads the header
+            with `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
+        spare: Receive buffers for reuse. Receiving into new memory would cost a page fault for every page.
+        stall_timeout: Seconds for which this learner may keep others waiting (0: forever).
+        next_run_id: While this learner fetches the state of another run, that run's ID; otherwise 0.
     """
 
     def __init__(self, options: Options) -> None:
@@ -152,7 +155,8 @@ class Network(Discovery):
     ) -> None:
         """Sleep until `done()`. Warn with `describe()` after 10 s, 20 s, ...; raise StallError after `timeout`.
 
-        late: returns the learners that are waited for, which `horovod-dpsgd status` shows.
+        Args:
+            late: Returns the learners that are waited for, which `horovod-dpsgd status` shows.
         """
         start = time.monotonic()
         next_warning = FIRST_WARNING

@@ -46,8 +46,8 @@ class Pipes:
                 self._open(reader, writer)
             ranks.barrier()
             return
-        (up_reader, up_writer) = os.pipe()
-        (down_reader, down_writer) = os.pipe()
+        up_reader, up_writer = os.pipe()
+        down_reader, down_writer = os.pipe()
         self._open(down_reader, up_writer)
         ranks.gather((memory_files.path_of(up_reader), memory_files.path_of(down_writer)))
         ranks.barrier()

@@ -75,11 +75,11 @@ class ErasedAverageCheck(StepObserver):
         if self._left is None:
             return
         changes = torch.stack([self._rest, self._sample.read() - self._left + self._shift, self._shift]).cpu()
-        (*rests, shifts) = self._sample.norms(changes)
+        *rests, shifts = self._sample.norms(changes)
         moved = self._sample.norms(changes[2].sign())
         self._suspects = self._suspects & (torch.stack(rests) < shifts / 2) & (moved.square().round() >= MIN_MOVED)
         self._left = None
-        self._seen = self._seen + 1
+        self._seen += 1
         names = [list(compress(self._algorithm.parameters.names, row)) for row in self._suspects.tolist()]
         if self._may_refuse and names[0]:
             optimizer = self._algorithm.replica.script_optimizer

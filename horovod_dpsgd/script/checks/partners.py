@@ -132,7 +132,7 @@ class ReportedPartnerCheck(PartnerCheck):
             return
         step = self._algorithm.step
         rank = self._learners.rank
-        self._steps = self._steps + 1
+        self._steps += 1
         self.note_rate()
         while self._history and self._history[-1][0] > step:  # the script has loaded an earlier state
             self._history.pop()

@@ -63,7 +63,11 @@ class JoiningRun(Protocol):
 class Joining:
     """The state machine by which a learner joins a job, and its counterpart that answers other learners.
 
-    stale: `STALE` in steps. refresh_part: what brings the weights up to date over a fast link.
+    Args:
+        refresh_part: What brings the weights up to date over a fast link.
+
+    Attributes:
+        stale: `STALE` in steps.
     """
 
     def __init__(self, learner: JoiningRun, leader: Leader, refresh_part: str) -> None:
@@ -142,8 +146,9 @@ class Joining:
     def catch_up(self, needs_state: bool, has_trained_apart: bool) -> bool:
         """Go to the job's step, or stay at that of the weights if the job dies. Returns whether the weights are kept.
 
-        has_trained_apart: whether the weights hold batches that the job lacks. They are then kept at any age, unless
-            nobody is left to average them with.
+        Args:
+            has_trained_apart: Whether the weights hold batches that the job lacks. They are then kept at any age,
+                unless nobody is left to average them with.
         """
         learner = self._learner
         algorithm = self._algorithm
@@ -239,7 +244,11 @@ class Joining:
         return None
 
     def _ask(self, part: str, download: Download, limit: int = 0, is_reduced: bool = False) -> State | None:
-        """Return the reply of this rank's counterpart. limit: the bytes beyond which it replies only with the size."""
+        """Return the reply of this rank's counterpart.
+
+        Args:
+            limit: The bytes beyond which it replies only with the size.
+        """
         of_ranks = rank_states.combined({"wishes": download.wishes}, self._ranks)
         details = {"of_ranks": of_ranks, "limit": limit, "is_reduced": is_reduced, "is_retry": download.has_begun}
         most = MAX_DONORS if is_reduced and part != PROGRESS else 1
@@ -250,7 +259,11 @@ class Joining:
     # Answering
 
     def hand_over(self, first: Callable[[Membership], None] = lambda _: None, is_beginning: bool = False) -> None:
-        """Answer the learners that have asked for a state. first: what the leader does before it looks for them."""
+        """Answer the learners that have asked for a state.
+
+        Args:
+            first: What the leader does before it looks for them.
+        """
 
         def requests(membership: Membership) -> list[State]:
             first(membership)

@@ -77,7 +77,7 @@ class SavedWeights:
         Args:
             with_base: Whether to leave nothing out, unless `averaged()` could not restore the base.
         """
-        (model, wrapped) = self._state()
+        model, wrapped = self._state()
         frozen = self.frozen()
         at_start = frozen if self._at_start is None else self._at_start
         # A run that resumed with a merged base would have its adapter twice
@@ -91,7 +91,7 @@ class SavedWeights:
 
     def completed(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return all weights from the result of `save`, with this model's names."""
-        (model, wrapped) = self._state()
+        model, wrapped = self._state()
         left_out = saved.get("unchanged") or saved["left_out"]
         weights = saved["model"] | saved["wrapped"]
         names = own_names([*weights, *left_out], model | wrapped)

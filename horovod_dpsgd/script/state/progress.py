@@ -44,7 +44,7 @@ class Progress:
         self.batches += batches
         self.read = self.read + self.pending
         self.pending = 0
-        self.own_steps = self.own_steps + 1
+        self.own_steps += 1
 
     def position(self, step: int, epoch_steps: int, epoch_batches: int) -> int:
         """Return how many steps into epochs of this length the run is."""

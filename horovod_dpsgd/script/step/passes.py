@@ -133,7 +133,7 @@ class PassCounter:
             self.check_gradients()
             self._gradient = gradient
             self._version = tensors.version(gradient)
-            self._backward_passes = self._backward_passes + 1
+            self._backward_passes += 1
             self.has_continued = True
             self._all_backward += 1
             self._collectives_at_pass = min(self._collectives_at_pass, self.collectives())
@@ -150,7 +150,7 @@ class PassCounter:
         if gradient is not None:
             self.has_discarded = True
             if self._backward_passes >= self.usual.backward_passes and self._were_meant_for_step(gradient):
-                self._rejections = self._rejections + 1
+                self._rejections += 1
                 self._backward_passes = 0
                 self.has_continued = False
 

@@ -102,7 +102,7 @@ class SkipDetector:
         is_uncounted = self.is_polled and not (expects_proof or now.ddp_passes or self._learners.group.uses_mpi)
         self._uncounted = self.uncounted + is_uncounted
         self._collectives_at_presumption = passes.collectives()
-        self._presumed = self._presumed + 1
+        self._presumed += 1
         self._is_presumed_now = not passes.has_continued
         return True
 
@@ -256,5 +256,5 @@ class SkipDetector:
         return Question(step, Position(self.passes.collectives() + 1), "collectives")
 
     def _withdraw_presumption(self) -> None:
-        self._presumed = self._presumed - 1
+        self._presumed -= 1
         self._uncounted = max(0, self.uncounted - 1)

@@ -76,7 +76,7 @@ class Manifest:
         """
         for name in sorted(self.files)[share::shares]:
             path = self.folder / name
-            (size, digest) = self.files[name]
+            size, digest = self.files[name]
             try:
                 if path.stat().st_size != size:
                     return f"{name} has {path.stat().st_size} bytes and not {size}"
