@@ -24,7 +24,7 @@ nav:
       - Checkpoints: docs/checkpoints.md
       - Adam and the learning rate: docs/rescaling.md
   - Clusters:
-      - Learners of several ranks: docs/hosts.md
+      - Several GPUs per host: docs/hosts.md
       - Compression for slow links: docs/compression.md
       - Stragglers: docs/stragglers.md
       - MPI and GPUs: docs/cluster.md
