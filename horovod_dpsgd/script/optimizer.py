@@ -18,7 +18,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd import topology, upgrade
 from horovod_dpsgd.algorithms import Settings, averaging
-from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
+from horovod_dpsgd.algorithms.adaptable import Adaptable, is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.multi_rank import Replicated
 from horovod_dpsgd.algorithms.replica import Replica
@@ -155,10 +155,11 @@ class DecentralizedOptimizer(Wrapper):
             settings = Settings.of(
                 graph, mixing, ahead=False, rescale_updates=rescale_updates, slow_momentum=slow_momentum
             )
-            self.participant = _join_exchange(replica, job, settings, kind, model)
-        self.algorithm = self.participant.algorithm
-        if not is_elastic:
-            choice.advise_on_traffic(self.algorithm, may_suggest_auto=ranks_per_learner is None)
+            self.algorithm = _join_exchange(replica, job, settings, kind)
+            if not is_elastic:
+                choice.advise_on_traffic(self.algorithm, may_suggest_auto=ranks_per_learner is None)
+            # It comes last, because it takes every later collective call for one of the script's.
+            self.participant = Participant(self.algorithm, model, job.group, job.size, replica)
 
         self._run = _make_run(self.participant, job, asynchronous)
         self._run.local_checkpoints = local_checkpoints and kind != "ssgd"
@@ -561,7 +562,7 @@ def _takes_set_to_none(zero_grad: Callable[..., None]) -> bool:
     return bool(inspect.signature(zero_grad).parameters)
 
 
-def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: str, model: nn.Module) -> Participant:
+def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: str) -> Adaptable:
     """Bring the learners to a common state, and connect them. Collective."""
     learners = replace(replica.learners, while_waiting=partial(answer_peers, job.group))
     with learners.inside("DecentralizedOptimizer()"):
@@ -569,4 +570,4 @@ def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: st
         algorithm = choice.make_algorithm(replica, learners, settings, kind)
         if not was_trained:
             state_sync.broadcast_state(algorithm)
-        return Participant(algorithm, model, job.group, job.size, replica)
+        return algorithm
