@@ -249,6 +249,23 @@ def a_signal_asks_for_one_mean(job):
     assert asked <= 4 and final == job.plan.steps
 
 
+@scenario(
+    fault("hang", "batch", count=8, victim=1, seconds=3),
+    fault("SIGTERM", "batch", count=10, victim=0),
+    fault("SIGTERM", "batch", count=10, victim=1),
+    **PAIR,
+    **WITHOUT_STOPS,
+    steps=8,
+    walking_weights=2**18,
+    bytes_per_second=1e4,
+    keywords={"compression": 64, "local_steps": 8},
+)
+def a_learner_that_stops_last_does_not_replace_the_files_of_the_others(job):
+    """The link is too slow for a mean. One learner has saved and left while the other is still in its step."""
+    assert [saved.is_local for saved in job.history.checkpoints[:2]] == [True, True]
+    assert all(saved.is_local for saved in job.history.checkpoints if saved.step < job.plan.steps)
+
+
 @scenario(fault("hang", "block", seconds=1.5), **PAIR, steps=24, evaluate_every=12, checkpoint_every=1000,
           keywords=ASYNCHRONOUS)  # fmt: skip
 def a_learner_that_has_missed_a_few_steps_keeps_its_weights(job):

@@ -214,11 +214,15 @@ class ElasticRun(TrainingRun):
         def decide(membership: Membership, by_rank: list[Any]) -> tuple[bool, bool, set[Any]]:
             network = membership.network
             awaits_mean = self.awaits_mean
-            signals.received |= (received := set().union(*by_rank))
+            received = set().union(*by_rank)
+            signals.received |= received
             followed = network.status.local_saves if self._local_saves is None else self._local_saves
             is_new = bool(received - signals.seen)
             if is_new:
-                awaits_mean = not self.local_checkpoints and (not signals.ending() or self._is_mean_quick(membership))
+                # Learners that have saved their own states may be gone. A mean without them would replace their files
+                have_others_saved = network.status.local_saves > followed
+                is_mean_wanted = not signals.ending() or (not have_others_saved and self._is_mean_quick(membership))
+                awaits_mean = is_mean_wanted and not self.local_checkpoints
                 if not awaits_mean:  # all save, or a resume could find only this learner's weights
                     network.announce(local_saves=max(network.status.local_saves, followed + 1))
                     membership.probes.flush(network.training().values())
