@@ -104,7 +104,7 @@ ip addr add 169.254.0.2/24 dev usb0
 @open_mpi
 def test_dockers_bridge_and_a_management_port_on_both_hosts_are_avoided(loaded_python, tmp_path):
     done = exchange(loaded_python, tmp_path, before=on_each_host(DOCKER + MANAGEMENT_PORT))
-    assert done.stdout.count("one-sided MPI, 1.0 on eth0") == 2, done.stdout + done.stderr
+    assert done.stdout.count("one-sided MPI, 1.0 on eth0, timed: False") == 2, done.stdout + done.stderr
 
 
 @open_mpi

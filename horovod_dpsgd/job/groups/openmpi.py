@@ -81,7 +81,9 @@ def read_latencies() -> None:
 
 def may_divide_messages() -> bool:
     """Return whether this host has several networks that messages use together, whereas a Put takes any one."""
-    return len(set(_latencies)) < len(_latencies)
+    host_only = DEFAULT_LATENCY + KIND_LATENCY * interfaces.Kind.HOST_ONLY
+    to_other_hosts = [latency for latency in _latencies if latency < host_only]
+    return len(set(to_other_hosts)) < len(to_other_hosts)
 
 
 def selected_pml() -> str:
