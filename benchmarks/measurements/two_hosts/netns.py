@@ -16,10 +16,12 @@ This needs root, or unprivileged user namespaces.
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -83,15 +85,30 @@ def run_on_host1(
         cache = Path(variables["XDG_CACHE_HOME"])
         if cache.is_dir():
             Path(scratch, ".cache").symlink_to(cache.absolute())
-        return subprocess.run(
-            [*_new_world(), "sh", str(_HERE / "world.sh"), scratch, rate or "-", sshd() or "-", _cores(hosts), *cmd],
-            env=variables,
-            cwd=cwd,
-            stdin=subprocess.DEVNULL,
-            capture_output=capture,
-            text=True,
-            timeout=timeout,
-        )
+        words = [*_new_world(), "sh", str(_HERE / "world.sh"), scratch, rate or "-", sshd() or "-", _cores(hosts), *cmd]
+        output = subprocess.PIPE if capture else None
+        with subprocess.Popen(
+            words, env=variables, cwd=cwd, stdin=subprocess.DEVNULL, stdout=output, stderr=output, text=True
+        ) as world:
+            try:
+                stdout, stderr = world.communicate(timeout=timeout)
+            except BaseException:
+                _end(world)
+                raise
+        return subprocess.CompletedProcess(words, world.returncode, stdout, stderr)
+
+
+def _end(world: subprocess.Popen[str]) -> None:
+    """Kill all processes of a world, and return when they are gone.
+
+    The kernel ends process 1 of a world last, and `unshare` waits for that. Killing `unshare` would skip this wait.
+    """
+    with suppress(FileNotFoundError, ProcessLookupError):  # it has just ended
+        for child in Path(f"/proc/{world.pid}/task/{world.pid}/children").read_text().split():
+            os.kill(int(child), signal.SIGKILL)
+            world.wait()
+    world.kill()  # if it has no child yet
+    world.wait()
 
 
 def on_host(name: str) -> list[str]:
