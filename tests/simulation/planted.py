@@ -215,8 +215,8 @@ BUGS = {
     ),
     "endless_idling": Bug(
         "algorithms.decentralized:Decentralized._update",
-        "max(0, self.idle_updates - 1)",
-        "self.idle_updates - 1",
+        "update and self.idle_updates:",
+        "update and self.idle_updates <= 0:",
         "training_finds_the_optimum",
         "an_asynchronous_job_without_faults_restarts_nobody",
     ),
