@@ -56,8 +56,8 @@ def without_trained(
         fraction: The share of each class to hold out, if the data have no held-out split.
     """
     images = joined(train, heldout)
-    if len(earlier.digests) > len(earlier.names) and not are_complete(train.digests):
-        images = images.with_digests()  # the earlier run knows its images only by their contents
+    if earlier.needs_digests and not are_complete(train.digests):
+        images = images.with_digests()
     samples = images.as_samples(first_heldout=len(train.files))
     has_own_split = heldout.split == "train"
     held, remarks = untrained.hold_out(samples, earlier, images.groups, fraction if has_own_split else None)

@@ -83,7 +83,7 @@ def make_record(root: Path, train: ImageFiles, heldout: ImageFiles) -> DataRecor
 
 def count_trained_on(trained: TrainedSamples, images: ImageFiles) -> int:
     """Return how many images were trained on: by their contents, or by their paths where a run has not read them."""
-    if len(trained.digests) > len(trained.names) and not are_complete(images.digests):
+    if trained.needs_digests and not are_complete(images.digests):
         images = images.with_digests()
     was_trained = trained.includes(images.digests)
     if len(trained.names):

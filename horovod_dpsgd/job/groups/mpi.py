@@ -217,4 +217,6 @@ def skip_teardown() -> bool:
 
 
 def is_teardown_skipped() -> bool:
-    return skip_teardown.cache_info().currsize > 0 and skip_teardown()
+    """Return whether `skip_teardown` has been called and has succeeded, without asking for it."""
+    was_called = skip_teardown.cache_info().currsize > 0
+    return was_called and skip_teardown()

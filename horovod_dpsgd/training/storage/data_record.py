@@ -81,6 +81,11 @@ class TrainedSamples(NamedTuple):
             return cls(train.digests)
         return cls(train.digests[train.digests != UNKNOWN], train.names)
 
+    @property
+    def needs_digests(self) -> bool:
+        """Whether some samples are known only by their contents, so that files must be read to recognize them."""
+        return len(self.digests) > len(self.names)
+
     def union(self, other: TrainedSamples) -> TrainedSamples:
         digests = np.union1d(self.digests, other.digests)
         names = np.union1d(self.names, other.names)
