@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from benchmarks.common import classification
+from benchmarks.common import classification, pretrained
 from benchmarks.common.inputs import with_cells
 from benchmarks.common.options import parse
 from benchmarks.common.recorded_classifier import Found, RecordedClassifier
@@ -146,7 +146,7 @@ class TextClassifier(TextModel, RecordedClassifier):
 
     def _make_model(self) -> nn.Module:
         if self.has_config:
-            return self.loaded(hugging_face.saved_model("AutoModelForSequenceClassification", self.files))
+            return self.loaded(pretrained.saved_model("AutoModelForSequenceClassification", self.files))
         encoder = self.recipe.model.removeprefix(hugging_face.PREFIX)
         options = self.recipe.model_options
         return self.loaded(make_classifier(encoder, len(self._classes), options.get("lora_rank", 0), may_fetch=True))

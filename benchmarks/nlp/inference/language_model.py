@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from benchmarks.common import pretrained
 from benchmarks.common.inputs import with_cells
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part, progress
@@ -182,7 +183,7 @@ class LanguageModel(TextModel):
         if self.recipe.has_model_file:
             return self.loaded(OwnLanguageModel(self.recipe, self._encoder.vocabulary, self._options.block_size).make())
         if self.has_config:
-            model = hugging_face.saved_model("AutoModelForCausalLM", self.files)
+            model = pretrained.saved_model("AutoModelForCausalLM", self.files)
             output_layer.probe(model)
             return self.loaded(model)
         options = self.recipe.model_options

@@ -1,16 +1,15 @@
 """The parts of inference that language models and text classifiers share."""
 
 import filecmp
-import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from benchmarks.common import pretrained
 from benchmarks.common.loading.tables import MissingColumn
 from benchmarks.common.trained_model import Evaluation, TrainedModel
 from benchmarks.nlp.loading.split_files import paths_of
 from benchmarks.nlp.loading.tokenizing import FILE, SavedTokenizer
-from benchmarks.nlp.models import hugging_face
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training.storage import model_folder
@@ -28,14 +27,7 @@ class TextModel(TrainedModel):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.has_config = (self.files / model_folder.MODEL_CONFIG).exists()
-        adapter = self.files / model_folder.ADAPTER_CONFIG
-        if adapter.exists():
-            try:
-                base = json.loads(adapter.read_text())["base_model_name_or_path"]
-            except (OSError, ValueError, KeyError) as error:
-                raise DataError(f"cannot read {adapter}: {error}") from error
-            if Path(base).is_dir():  # the recipe's path may be relative to where the run was started
-                self.recipe.model = hugging_face.PREFIX + base
+        self.recipe.model = pretrained.with_saved_base(self.recipe.model, self.files)
 
     def may_have_moved_to(self, data_dir: Path) -> bool:
         stored = self.recipe.data_dir

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from benchmarks.common import lora
 from benchmarks.common.options import parse
+from benchmarks.common.pretrained import checkpoint_activations
 from benchmarks.nlp.models import hugging_face, output_layer
 from benchmarks.nlp.models.transformer import Shape, Transformer
 from horovod_dpsgd.errors import RecipeError
@@ -101,7 +102,7 @@ def _make(maker: Maker, options: CommonOptions) -> nn.Module:
         output_layer.probe(model)
     if options.activation_checkpointing:
         if getattr(model, "supports_gradient_checkpointing", False):
-            hugging_face.checkpoint_activations(model)
+            checkpoint_activations(model)
         else:
             say(f"warning: {type(model).__name__} has no activation checkpointing, so all activations are kept")
     frozen = [name for name in lora.layers(model) if not model.get_submodule(name).weight.requires_grad]

@@ -1,7 +1,4 @@
-"""Models of the transformers library: GPT-2 in the paper's size, and language models or classifiers by name or folder.
-
-transformers is imported only for these models, because it takes seconds in every learner.
-"""
+"""Models of transformers: GPT-2 in the paper's size, and language models or classifiers by name or folder."""
 
 from __future__ import annotations
 
@@ -13,23 +10,21 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from benchmarks.common.pretrained import LIBRARY_ERRORS, PREFIX, is_local, library, read, read_model, saved_config
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.terminal.installed import require
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig
 
-PREFIX = "hf:"  # of names and folders
 PAPER = {"n_embd": 410, "n_inner": 2100, "n_head": 10, "n_layer": 16}  # as in `transformer.Shape`
 USUAL_LENGTH = 512  # tokens that an encoder such as BERT takes
 DROPOUTS = ("resid_pdrop", "embd_pdrop", "attn_pdrop")
 NAMED_TOKENS = ("bos_token_id", "eos_token_id", "pad_token_id")
-LIBRARY_ERRORS = (OSError, ValueError, TypeError, KeyError, AttributeError, ImportError, RuntimeError, ArithmeticError)
 
 
 def gpt2_config(vocabulary: int, positions: int, options: dict[str, Any]) -> PretrainedConfig:
     """Return a GPT2Config in the paper's size. `options` are keys of GPT2Config that override it."""
-    config = _transformers().GPT2Config()
+    config = library().GPT2Config()
     sizes = PAPER | {"n_positions": positions} | dict.fromkeys(DROPOUTS, 0.1)
     config = _fitted(config, vocabulary, sizes | options)
     _check_positions(config, "gpt2", positions)
@@ -44,9 +39,9 @@ def named_config(
     Models with new weights get the vocabulary of the text; pretrained ones keep their own. Raises RecipeError if the
     model cannot be read, or if the options, the vocabulary or the number of positions do not fit it.
     """
-    config = _read("AutoConfig", name, may_fetch)
+    config = read("AutoConfig", name, may_fetch)
     if pretrained and may_fetch:  # puts it into the cache for the others. In its stored type it takes least memory
-        _pretrained("AutoModelForCausalLM", name, may_fetch, dtype="auto")
+        read_model("AutoModelForCausalLM", name, may_fetch, dtype="auto")
     if not pretrained:
         config = _fitted(_language_part(config), vocabulary, options)
     elif options:
@@ -62,42 +57,25 @@ def named_config(
 
 def model_type(name: str, may_fetch: bool) -> str:
     """Return the type that a model on the hub or in a folder has with new weights."""
-    return _language_part(_read("AutoConfig", name, may_fetch)).model_type
+    return _language_part(read("AutoConfig", name, may_fetch)).model_type
 
 
 def end_tokens(name: str) -> list[int]:
     """Return the tokens at which a model stops generating, according to its files."""
     try:
-        ends = _read("GenerationConfig", name, may_fetch=True).eos_token_id
+        ends = read("GenerationConfig", name, may_fetch=True).eos_token_id
     except RecipeError:  # that file is optional
-        ends = getattr(_read("AutoConfig", name, may_fetch=False).get_text_config(), "eos_token_id", None)
+        ends = getattr(read("AutoConfig", name, may_fetch=False).get_text_config(), "eos_token_id", None)
     if ends is None:
         return []
     return ends if isinstance(ends, list) else [ends]
 
 
-def saved_config(folder: Path) -> PretrainedConfig:
-    return _read("AutoConfig", str(folder), may_fetch=False, trust_remote_code=False)
-
-
-def saved_model(kind: str, folder: Path) -> nn.Module:
-    """Return the model of a run's config.json, with new weights.
-
-    Args:
-        kind: An Auto class of transformers.
-    """
-    config = saved_config(folder)
-    try:
-        return getattr(_transformers(), kind).from_config(config, dtype=torch.float32, trust_remote_code=False).float()
-    except LIBRARY_ERRORS as error:
-        raise RecipeError(f"transformers cannot make the model of {folder}: {error}") from error
-
-
 def saved_tokenizer(folder: Path) -> Any:
     """Return a run's tokenizer. AutoTokenizer might apply other rules than were saved, or run code from the folder."""
-    library = _transformers()
+    transformers = library()
     try:
-        return library.PreTrainedTokenizerFast.from_pretrained(folder, local_files_only=True)
+        return transformers.PreTrainedTokenizerFast.from_pretrained(folder, local_files_only=True)
     except Exception as error:  # tokenizers raises plain Exception
         raise DataError(f"the tokenizer in {folder} cannot be read ({error})") from error
 
@@ -111,7 +89,7 @@ def legacy_config(name: str, folder: Path, vocabulary: int) -> PretrainedConfig 
     if not (folder / "config.json").exists():
         return None
     saved = saved_config(folder)
-    base = _read("AutoConfig", name, may_fetch=False)
+    base = read("AutoConfig", name, may_fetch=False)
     if _language_part(saved) is not saved:
         return saved
     text = _language_part(base)  # not `saved`: its padding token is the tokenizer's, and would freeze that embedding
@@ -121,16 +99,16 @@ def legacy_config(name: str, folder: Path, vocabulary: int) -> PretrainedConfig 
 def _language_part(config: PretrainedConfig) -> PretrainedConfig:
     """Return the configuration of the language model in a model that also reads images, or else `config` itself."""
     text = config.get_text_config()
-    return text if type(text) in _transformers().MODEL_FOR_CAUSAL_LM_MAPPING else config
+    return text if type(text) in library().MODEL_FOR_CAUSAL_LM_MAPPING else config
 
 
 def make(config: PretrainedConfig, pretrained_name: str | None = None, dtype: torch.dtype = torch.float32) -> nn.Module:
     """Return a model with new weights, or with those of `pretrained_name`. Raises RecipeError if it is not causal."""
     try:
         if pretrained_name is None:
-            model = _transformers().AutoModelForCausalLM.from_config(config, dtype=dtype)
+            model = library().AutoModelForCausalLM.from_config(config, dtype=dtype)
         else:
-            model = _pretrained("AutoModelForCausalLM", pretrained_name, may_fetch=False, config=config, dtype=dtype)
+            model = read_model("AutoModelForCausalLM", pretrained_name, may_fetch=False, config=config, dtype=dtype)
         if dtype == torch.float32:
             model = model.float()  # some models create tensors of another type, but learners average only one
         if model.config.get_text_config() is not model.config:  # the parts for images would get no gradients
@@ -147,9 +125,9 @@ def make(config: PretrainedConfig, pretrained_name: str | None = None, dtype: to
 
 def tokenizer_of(name: str, may_fetch: bool) -> Any:
     """Return the tokenizer in a folder or on the hub. Raises DataError if it cannot be read."""
-    library = _transformers()
+    transformers = library()
     try:
-        tokenizer = library.AutoTokenizer.from_pretrained(name, local_files_only=_is_local(name, may_fetch))
+        tokenizer = transformers.AutoTokenizer.from_pretrained(name, local_files_only=is_local(name, may_fetch))
         if len(tokenizer) <= len(tokenizer.all_special_ids):  # what transformers makes up if the files are missing
             raise FileNotFoundError("it has no tokenizer files")
     except Exception as error:  # files, the network, the hub and the library raise many types
@@ -160,16 +138,10 @@ def tokenizer_of(name: str, may_fetch: bool) -> Any:
 
 def reloaded_tokenizer(tokenizer: Any, model_type: str) -> Any:
     """Return what AutoTokenizer makes of a tokenizer that was saved beside a model of this type."""
-    library = _transformers()
+    transformers = library()
     with TemporaryDirectory() as folder:
         tokenizer.save_pretrained(folder)
-        return library.AutoTokenizer.from_pretrained(folder, config=library.AutoConfig.for_model(model_type))
-
-
-def checkpoint_activations(model: Any) -> None:
-    """Make the model recompute the activations of each layer in the backward pass."""
-    name = "activation" if hasattr(model, "activation_checkpointing_enable") else "gradient"  # its older name
-    getattr(model, f"{name}_checkpointing_enable")({"use_reentrant": False})
+        return transformers.AutoTokenizer.from_pretrained(folder, config=transformers.AutoConfig.for_model(model_type))
 
 
 def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: bool) -> Any:
@@ -180,7 +152,7 @@ def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: boo
     Args:
         option: The name of `length` in data_options.
     """
-    config = _read("AutoConfig", name, may_fetch)
+    config = read("AutoConfig", name, may_fetch)
     tokenizer = tokenizer_of(name, may_fetch)
     if tokenizer.cls_token_id is None or tokenizer.sep_token_id is None:
         raise RecipeError(f"model {PREFIX}{name} is not an encoder like BERT: its tokenizer lacks [CLS] or [SEP]")
@@ -195,14 +167,14 @@ def classifier(name: str, classes: int, may_fetch: bool) -> Any:
 
     The library reports which weights are new. Only a learner that may fetch shows that.
     """
-    library = _transformers()
-    verbosity = library.logging.get_verbosity()
-    library.logging.set_verbosity(verbosity if may_fetch else library.logging.ERROR)
+    transformers = library()
+    verbosity = transformers.logging.get_verbosity()
+    transformers.logging.set_verbosity(verbosity if may_fetch else transformers.logging.ERROR)
     try:
         options = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": torch.float32}
-        return _pretrained("AutoModelForSequenceClassification", name, may_fetch, **options)
+        return read_model("AutoModelForSequenceClassification", name, may_fetch, **options)
     finally:
-        library.logging.set_verbosity(verbosity)
+        transformers.logging.set_verbosity(verbosity)
 
 
 @torch.no_grad()
@@ -242,29 +214,3 @@ def _check_positions(config: PretrainedConfig, name: str, positions: int, option
     longest = getattr(config.get_text_config(), "max_position_embeddings", None)
     if longest is not None and longest < positions:
         raise RecipeError(f"model {name} has {longest} positions: data_options.{option} must not be larger")
-
-
-def _read(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
-    """Call `from_pretrained` of this class of transformers. Raises RecipeError if that fails."""
-    load = getattr(_transformers(), kind).from_pretrained
-    try:
-        return load(name, local_files_only=_is_local(name, may_fetch), **options)
-    except LIBRARY_ERRORS as error:
-        raise RecipeError(f"model {PREFIX}{name} cannot be read: {error}") from error
-
-
-def _pretrained(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
-    """Load a model, and note in `new_weights` which weights its files lack, as many lack BERT's pooler."""
-    model, report = _read(kind, name, may_fetch, output_loading_info=True, **options)
-    model.new_weights = set(report["missing_keys"])
-    return model
-
-
-def _is_local(name: str, may_fetch: bool) -> bool:
-    return not may_fetch or Path(name).is_dir()
-
-
-def _transformers() -> Any:
-    transformers = require("transformers", "this model or tokenizer", "pip install 'transformers>=4.56,<6'")
-    transformers.utils.logging.disable_progress_bar()
-    return transformers

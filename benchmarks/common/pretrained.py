@@ -1,0 +1,92 @@
+"""Read the files of a model of the transformers library, by its name on the hub or from a folder.
+
+transformers is imported only when it is needed, because that takes seconds in every learner.
+"""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import nn
+
+from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.terminal.installed import require
+from horovod_dpsgd.training.storage import model_folder
+
+if TYPE_CHECKING:
+    from transformers import PretrainedConfig
+
+PREFIX = "hf:"  # of names and folders
+LIBRARY_ERRORS = (OSError, ValueError, TypeError, KeyError, AttributeError, ImportError, RuntimeError, ArithmeticError)
+
+
+def library() -> Any:
+    """Return the module transformers. Raises UserError if it is not installed."""
+    transformers = require("transformers", "this model or tokenizer", "pip install 'transformers>=4.56,<6'")
+    transformers.utils.logging.disable_progress_bar()
+    return transformers
+
+
+def is_local(name: str, may_fetch: bool) -> bool:
+    """Return whether the files of a model must be read without asking the hub."""
+    return not may_fetch or Path(name).is_dir()
+
+
+def read(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
+    """Call `from_pretrained` of this class of transformers. Raises RecipeError if that fails."""
+    load = getattr(library(), kind).from_pretrained
+    try:
+        return load(name, local_files_only=is_local(name, may_fetch), **options)
+    except LIBRARY_ERRORS as error:
+        raise RecipeError(f"model {PREFIX}{name} cannot be read: {error}") from error
+
+
+def read_model(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
+    """Load a model, and note in `new_weights` which weights its files lack, as many lack BERT's pooler."""
+    model, report = read(kind, name, may_fetch, output_loading_info=True, **options)
+    model.new_weights = set(report["missing_keys"])
+    return model
+
+
+def saved_config(folder: Path) -> PretrainedConfig:
+    return read("AutoConfig", str(folder), may_fetch=False, trust_remote_code=False)
+
+
+def saved_model(kind: str, folder: Path) -> nn.Module:
+    """Return the model of a run's config.json, with new weights.
+
+    Args:
+        kind: An Auto class of transformers.
+    """
+    config = saved_config(folder)
+    try:
+        return getattr(library(), kind).from_config(config, dtype=torch.float32, trust_remote_code=False).float()
+    except LIBRARY_ERRORS as error:
+        raise RecipeError(f"transformers cannot make the model of {folder}: {error}") from error
+
+
+def with_saved_base(model: str, folder: Path) -> str:
+    """Return a recipe's `model`, whose path may be relative to where the run was started, as its adapter names it.
+
+    Args:
+        folder: The run's export, which need not hold an adapter.
+    """
+    adapter = folder / model_folder.ADAPTER_CONFIG
+    if not adapter.exists():
+        return model
+    try:
+        base = json.loads(adapter.read_text())["base_model_name_or_path"]
+    except (OSError, ValueError, KeyError) as error:
+        raise DataError(f"cannot read {adapter}: {error}") from error
+    if Path(base).is_dir():
+        return PREFIX + base
+    return model
+
+
+def checkpoint_activations(model: Any) -> None:
+    """Make the model recompute the activations of each layer in the backward pass."""
+    name = "activation" if hasattr(model, "activation_checkpointing_enable") else "gradient"  # its older name
+    getattr(model, f"{name}_checkpointing_enable")({"use_reentrant": False})
