@@ -51,7 +51,7 @@ class Settings:
         noise_std: The standard deviation of SSGD*'s weight noise.
         seed: The seed of all random numbers.
         clip_norm: Scale gradients down to this 2-norm. None disables clipping.
-        accumulate: The number of backward passes in a step.
+        accumulate: The number of backward passes in a step, unless `Algorithm.micro_batch` announces each.
         mix_moments: Whether DPSGD mixes the optimizer's moments like the weights.
         mixing_delay: Send the weights this many steps before they are averaged.
         mix_after_update: Whether to update first and average afterwards.
@@ -223,7 +223,8 @@ class Algorithm(ABC):
     def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
         """Return the context for the forward and backward passes of one micro-batch.
 
-        It only saves communication: without it, DDP averages the gradients in every backward pass.
+        With it, a step may have any number of passes, on each rank another. Without it, DDP averages the gradients in
+        every backward pass, and Horovod expects `Settings.accumulate` of them.
 
         Args:
             is_last: Whether this is the last micro-batch of its step.

@@ -3,8 +3,10 @@
 import atexit
 import math
 import os
+import sys
 import time
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import horovod.torch as hvd
@@ -39,6 +41,11 @@ class ByHorovod(Gradients):
             groups=buckets(algorithm.parameters.parameters),
             backward_passes_per_step=algorithm.settings.accumulate,  # Horovod reduces their sum, during the last
         )
+
+    def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
+        # Horovod counts down each parameter's backward passes, but their number may differ between steps and ranks
+        self.optimizer.set_backward_passes_per_step(1 if is_last else sys.maxsize)
+        return nullcontext()
 
     @timeline.section("waiting_for_partners")
     def average(self, has_own: bool) -> bool:

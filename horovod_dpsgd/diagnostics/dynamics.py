@@ -31,8 +31,8 @@ from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.diagnostics.derivatives import Product, gradient, hessian_product, same_draws, twice_differentiable
 from horovod_dpsgd.diagnostics.intervals import Mean, SampleMean, jackknife
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.batches import Batch, count_samples, loss_divisors
 
-Batch = tuple[Tensor, ...]
 Loss = Callable[[Batch], Tensor]
 Numbers = dict[str, float]
 
@@ -52,7 +52,7 @@ def measure(
 
     Args:
         loss: Returns the model's mean loss on a batch.
-        parts: This learner's batch of this step, in the equal parts of gradient accumulation.
+        parts: This learner's batch of this step, in its micro-batches.
         train_shard: This learner's share of the training set, in batches.
         lr: The learning rate, alpha.
         sampled: The shares together are only a random sample of the training set. Quantities that depend on g are then
@@ -131,9 +131,10 @@ def diversity(mean_square: float, g_a: Tensor, size: int) -> float:
 
 
 def _mean(algorithm: Algorithm, parts: Sequence[Batch], vector_of: Callable[[Batch], Tensor]) -> Tensor:
-    """Return the mean over the parts of this step's batch, with the random numbers that the step will draw."""
+    """Return the mean over the samples of this step's batch, with the random numbers that the step will draw."""
     with same_draws(algorithm.parameters):
-        return reduce(Tensor.add_, map(vector_of, parts)) / len(parts)
+        shares = (vector_of(part) / divisor for part, divisor in zip(parts, loss_divisors(parts), strict=True))
+        return reduce(Tensor.add_, shares)
 
 
 def _estimated(mean: SampleMean, quantities: Callable[[Mean], Numbers]) -> Numbers:
@@ -163,8 +164,8 @@ def _loss_and_gradient(
     with same_draws(parameters):
         for batch in train_shard:
             value = loss(batch)
-            gradients.add(gradient(parameters, value).double(), len(batch[0]))
-            losses.add(value.detach().double(), len(batch[0]))
+            gradients.add(gradient(parameters, value).double(), count_samples(batch))
+            losses.add(value.detach().double(), count_samples(batch))
     return losses, gradients
 
 
@@ -189,7 +190,7 @@ def _equation_5(
         with same_draws(parameters):
             for batch in train_shard:
                 hessian = single or _hessian(algorithm, loss, batch)
-                product.add(hessian(deviation).double(), len(batch[0]))
+                product.add(hessian(deviation).double(), count_samples(batch))
         squares.append([product.gather().square, *(rest.square for rest in product.without_each_group())])
     factor = lr**2 / learners.size**2
     numbers, *groups = ({"noise_2_hessian": factor * sum(of_learners)} for of_learners in zip(*squares, strict=True))

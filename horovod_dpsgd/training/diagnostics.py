@@ -10,8 +10,9 @@ from horovod_dpsgd.algorithms.averaging import restored
 from horovod_dpsgd.diagnostics import dynamics, intervals
 from horovod_dpsgd.diagnostics.derivatives import same_draws
 from horovod_dpsgd.job.seeds import generator
+from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.task import Batch, Task, split, to_device
+from horovod_dpsgd.training.task import Task
 
 
 def measure(
@@ -20,10 +21,10 @@ def measure(
     task: Task,
     loss: Callable[[Batch], Tensor],
     step: int,
-    batch: Batch,
+    micro_batches: list[Batch],
     lr: float,
 ) -> dict[str, float]:
-    """Measure the effective learning rate, noise and variances of `step`, which begins with `batch`. Collective.
+    """Measure the effective learning rate, noise and variances of `step`, which has these micro-batches. Collective.
 
     Model, buffers and random numbers are afterwards as they were.
     """
@@ -34,15 +35,15 @@ def measure(
     # Data loaders draw a random number when they start
     with restored(algorithm.model.buffers()), same_draws(algorithm.parameters):
         share = _share(algorithm, recipe, task, step, samples)
-        parts = split(batch, recipe.accumulate)
         batches = list(share) if hessian else share  # the Hessian needs several passes
-        return dynamics.measure(algorithm, loss, parts, batches, lr, samples is not None, hessian)
+        return dynamics.measure(algorithm, loss, micro_batches, batches, lr, samples is not None, hessian)
 
 
 def _share(algorithm: Algorithm, recipe: Recipe, task: Task, step: int, samples: int | None) -> Iterator[Batch]:
     """This learner's share of the training set, or of `samples` random samples of it.
 
     Samples are augmented as in training, so g is the gradient of the training loss. Batches are at most as large.
+    They are not cut by `Task.micro_batches`, which may sort them: the confidence intervals need random groups.
     """
     learners = algorithm.learners
     order = torch.arange(task.samples)
@@ -52,5 +53,5 @@ def _share(algorithm: Algorithm, recipe: Recipe, task: Task, step: int, samples:
         least = intervals.groups_per_learner(learners.size)
     share = order[learners.rank :: learners.size]
     batches = max(least, -(-len(share) // recipe.samples_at_once(learners.size)))
-    for batch in task.train_batches(iter(share.tensor_split(batches))):
+    for batch in filter(count_samples, task.train_batches(iter(share.tensor_split(batches)))):
         yield to_device(batch, recipe.device)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum
-from horovod_dpsgd.training.task import Score, Task, to_device
+from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
+from horovod_dpsgd.training.task import Score, Task
 
 Advance = Callable[[int], object]  # is called with the number of samples of each batch
 
@@ -28,7 +29,7 @@ class Heldout:
 
     Attributes:
         loss: The mean loss of a sample, in nats.
-        error_percent: The share of wrong predictions. NaN if the task is no classification.
+        error_percent: The share of wrong predictions. NaN if the task counts none.
         groups: The same for each of `Task.groups`.
         other_error_percents: The share of each of `Task.other_errors`, by its name in results.
     """
@@ -100,6 +101,13 @@ def own_are_averaged(algorithm: Algorithm) -> bool:
     return all(algorithm.learners.gather(same))
 
 
+def scored_batches(task: Task, batches: Iterable[Batch], device: str) -> Iterator[Batch]:
+    """Yield what `Task.score` is called with for these batches. An empty one is skipped, since its mean is NaN."""
+    for batch in filter(count_samples, batches):
+        for micro_batch in task.micro_batches(batch, 1):
+            yield to_device(micro_batch, device)
+
+
 @torch.no_grad()
 def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, advance: Advance) -> Tensor:
     """Return the table of scores, summed over one shard of the data."""
@@ -107,12 +115,12 @@ def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, adv
     was_training = model.training
     model.eval()
     sums = _no_scores(task)
-    for batch in task.shard_batches(part, shard, shards):
-        score = task.score(model, to_device(batch, device))
+    for batch in scored_batches(task, task.shard_batches(part, shard, shards), device):
+        score = task.score(model, batch)
         rows = [_row(each) for each in (score, *score.groups)]
         sums[:, :OTHER_ERRORS] += torch.tensor(rows, dtype=torch.float64)
         sums[0, OTHER_ERRORS:] += torch.tensor(score.other_errors, dtype=torch.float64)
-        advance(len(batch[0]))
+        advance(count_samples(batch))
     model.train(was_training)
     return sums
 

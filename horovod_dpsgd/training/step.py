@@ -7,16 +7,16 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.pytorch import timeline
+from horovod_dpsgd.pytorch.batches import Batch, loss_divisors
 from horovod_dpsgd.training import diagnostics
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import kernels
-from horovod_dpsgd.training.task import Batch, split
 
 
 class TrainingStep:
-    """The body of the training loop. Call it with the job's step and this rank's batch.
+    """The body of the training loop. Call it with the job's step and this rank's micro-batches.
 
     Args:
         state: The run, whose schedule gives the learning rate, and which records the loss.
@@ -31,7 +31,7 @@ class TrainingStep:
         if self._recipe.jitter or self._recipe.slow_learner:
             self._stopwatch = Stopwatch(self._recipe.device)
 
-    def __call__(self, step: int, batch: Batch) -> None:
+    def __call__(self, step: int, micro_batches: list[Batch]) -> None:
         state = self._state
         coordinator = self._coordinator
         lr = state.schedule(step)
@@ -40,24 +40,24 @@ class TrainingStep:
 
         coordinator.begin_step()  # DPSGD starts to send its weights, which overlaps with the computation below
         if self._recipe.diagnostics and step % self._recipe.diagnostics_every == 0:
-            self._log_diagnostics(step, batch, lr)
+            self._log_diagnostics(step, micro_batches, lr)
         if self._stopwatch:
             self._simulate_straggler(self._stopwatch)  # before the gradients, which SSGD sends as they come
         with self._stopwatch or nullcontext():
             coordinator.optimizer.zero_grad()
-            loss = self._backward(batch)
+            loss = self._backward(micro_batches)
         coordinator.end_step()  # averages the weights or the gradients, and steps the optimizer
 
         state.measured.end_step(step, loss, coordinator.algorithm.exposed_seconds)
         state.log.done(step + 1)
 
-    def _backward(self, batch: Batch) -> Tensor:
-        """Add the gradient of the batch's mean loss to `p.grad`, in `accumulate` micro-batches; return that loss."""
-        micro_batches = split(batch, self._recipe.accumulate)
+    def _backward(self, micro_batches: list[Batch]) -> Tensor:
+        """Add the gradient of the mean loss over all samples to `p.grad`, and return that loss."""
+        divisors = loss_divisors(micro_batches)
         losses = []
-        for micro_batch in micro_batches:
-            with self._coordinator.micro_batch(is_last=micro_batch is micro_batches[-1]):
-                loss = self._loss(micro_batch) / self._recipe.accumulate
+        for index, micro_batch in enumerate(micro_batches):
+            with self._coordinator.micro_batch(is_last=index == len(micro_batches) - 1):
+                loss = self._loss(micro_batch) / divisors[index]
                 loss.backward()
             losses.append(loss.detach())
         return sum(losses[1:], start=losses[0])  # starting from 0 would launch one more kernel
@@ -66,12 +66,12 @@ class TrainingStep:
         with torch.autocast(self._recipe.device, torch.bfloat16, enabled=self._recipe.amp):
             return self._state.task.loss(self._coordinator.network, batch)
 
-    def _log_diagnostics(self, step: int, batch: Batch, lr: float) -> None:
+    def _log_diagnostics(self, step: int, micro_batches: list[Batch], lr: float) -> None:
         state = self._state
         algorithm = self._coordinator.algorithm
         with state.measured.paused(), state.log.aside("measuring noise and learning rate"):
             with timeline.section("evaluating"), kernels.full_precision():
-                dynamics = diagnostics.measure(algorithm, self._recipe, state.task, self._loss, step, batch, lr)
+                dynamics = diagnostics.measure(algorithm, self._recipe, state.task, self._loss, step, micro_batches, lr)
             state.log.metrics(step + 1, dynamics)
 
     def _simulate_straggler(self, stopwatch: Stopwatch) -> None:

@@ -13,9 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.job.seeds import generator
+from horovod_dpsgd.pytorch.batches import Batch, split, to_device
 
-Batch = tuple[Tensor, ...]
-"""The tensors of a batch, such as inputs and labels. Their first dimension is that of the samples."""
+__all__ = ["Batch", "Order", "Part", "Sampler", "Score", "Task", "split", "to_device"]
+
 Order = Literal["random", "sequential"]
 """The order of the training samples: reshuffled every epoch, or consecutive."""
 
@@ -25,7 +26,7 @@ class Score(NamedTuple):
 
     Attributes:
         loss: The sum of the samples' losses, in nats.
-        errors: The number of wrong predictions, or `None` if the task is no classification.
+        errors: The number of wrong predictions, or `None` if the task counts none.
         samples: The number of predictions.
         groups: The same sums for each of `Task.groups`.
         other_errors: The number of errors for each of `Task.other_errors`.
@@ -85,7 +86,11 @@ class Task(ABC):
 
     @abstractmethod
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
-        """Yield one augmented training batch for each element of `indices`, which is a 1-D tensor of sample indices."""
+        """Yield one augmented training batch for each element of `indices`, which is a 1-D tensor of sample indices.
+
+        A batch is a tuple or a dictionary. Its tensors and lists have the samples along their first dimension, and its
+        other fields describe the whole batch. It may have any number of samples but 0.
+        """
 
     @abstractmethod
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
@@ -101,6 +106,21 @@ class Task(ABC):
     @abstractmethod
     def score(self, model: nn.Module, batch: Batch) -> Score:
         """Return the summed losses and errors of `model` on an evaluation `batch`."""
+
+    def micro_batches(self, batch: Batch, parts: int) -> list[Batch]:
+        """Cut a batch into those on which `loss` or `score` is called, before it is copied to the device.
+
+        In a step, each has its own forward and backward pass, and its loss is weighted by its share of the samples.
+        Ranks need not have equally many. The default keeps the order of the samples. Override it to group samples of
+        similar length, or to split fields that do not have one entry per sample. Then put the largest first, because
+        the trial on a GPU runs only two. Diagnostics also call `loss` on small batches that were not cut.
+
+        Args:
+            batch: A batch of `train_batches` or `shard_batches`, which is not empty.
+            parts: The recipe's `accumulate`, or 1 in evaluation. To save that much memory, a micro-batch should have at
+                most 1 / `parts` of the samples, rounded up.
+        """
+        return split(batch, parts)
 
     def largest_batch(self, samples: int) -> Batch:
         """Return a training batch of this many `samples`, on which a run tries whether a step fits its GPU.
@@ -133,14 +153,19 @@ class Task(ABC):
         return {}
 
     def describe_heldout(self, figures: dict[str, Any]) -> str:
-        """Return what is printed after the loss of each evaluation. The default is "top-1 91.20 %, top-5 99.10 %".
+        """Return what is printed after the loss of each evaluation.
+
+        The default is "top-1 91.20 %, top-5 99.10 %" for a classifier, and "error 8.80 %" for a task without classes.
 
         Args:
             figures: The evaluation, as `heldout` in `result.json` has it.
         """
         parts = []
-        if self.classes != 1 and not math.isnan(figures["error_percent"]):
-            parts.append(f"top-1 {100 - figures['error_percent']:.2f} %")
+        error = figures["error_percent"]
+        if self.classes > 1 and not math.isnan(error):
+            parts.append(f"top-1 {100 - error:.2f} %")
+        elif not self.classes and not math.isnan(error):  # such errors may exceed 100 %, as word errors do
+            parts.append(f"error {error:.2f} %")
         for name in self.other_errors:
             percent = figures[f"{name}_error_percent"]
             if name == "top5":
@@ -184,16 +209,6 @@ class Task(ABC):
                 `save_config` returned, and `folder` holds it too.
         """
         return ""
-
-
-def to_device(batch: Batch, device: str) -> Batch:
-    """Copy the batch to "cpu" or "cuda". From pinned memory, the copy overlaps with the GPU's computation."""
-    return tuple(tensor.to(device, non_blocking=True) for tensor in batch)
-
-
-def split(batch: Batch, parts: int) -> list[Batch]:
-    """Split the batch into equal parts along the first dimension of its tensors, that of the samples."""
-    return list(zip(*(tensor.chunk(parts) for tensor in batch), strict=True))
 
 
 class Part(NamedTuple):

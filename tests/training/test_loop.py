@@ -237,6 +237,56 @@ def test_a_converged_regression_has_not_diverged_and_has_no_accuracy(train, caps
     assert "top-1" not in capsys.readouterr().out
 
 
+def test_the_errors_of_a_task_without_classes_are_no_accuracy():
+    words = type("Words", (Overfits,), {"classes": 0})()
+    assert words.describe_heldout({"error_percent": 150.0}) == "error 150.00 %"
+
+
+class Named(Overfits):
+    """Its batches are dictionaries, and lose all but `kept` of their samples."""
+
+    def __init__(self, kept):
+        self.kept = kept
+
+    def batch(self, samples):
+        return {"names": [str(index) for index in range(samples)], "unit": "m", "inputs": torch.ones(samples, 1)}
+
+    def train_batches(self, indices):
+        return (self.batch(min(len(chosen), self.kept)) for chosen in indices)
+
+    def shard_batches(self, part, shard, shards):
+        return map(self.batch, (3, 0, 2))
+
+    def loss(self, model, batch):
+        assert len(batch["names"]) == len(batch["inputs"]) and batch["unit"] == "m"
+        return super().loss(model, (batch["inputs"],))
+
+    def score(self, model, batch):
+        samples = len(batch["names"])
+        return Score(samples * float(self.loss(model, batch)), None, samples)  # NaN for an empty batch
+
+
+@pytest.mark.parametrize("kept", [1, 5])
+def test_a_short_dictionary_batch_has_its_whole_gradient(train, kept):
+    diagnostics = {"diagnostics": True, "diagnostics_every": 2, "diagnostics_samples": 40}
+    folder = train("run", Named(kept), batch_size=8, accumulate=4, max_steps=3, **diagnostics)
+    assert weight_of(folder) == pytest.approx(weight_after(3))
+    assert read_result(folder)["heldout"]["loss"] == pytest.approx((4 - weight_after(3)) ** 2 / 2)
+    measured = next(line for line in (folder / "metrics.jsonl").open() if "effective_lr" in line)
+    assert json.loads(measured)["effective_lr"] == pytest.approx(0.03)
+
+
+@pytest.mark.parametrize("algo", ["dpsgd", "adpsgd"])
+@pytest.mark.parametrize(
+    ("batches", "cause"), [([(torch.ones(0, 1),)], "no samples"), ([None], "no samples"), ([], "skipped 30 step")]
+)
+def test_a_missing_batch_is_refused(train, algo, batches, cause):
+    task = Overfits()
+    task.train_batches = lambda indices: (batch for _ in indices for batch in batches)
+    with pytest.raises(DataError, match=cause):
+        train("run", task, algo=algo)
+
+
 def test_a_run_that_has_a_checkpoint_no_longer_needs_the_one_it_started_from(train):
     first = train("first")
     train("second", init_from=first, max_steps=5)

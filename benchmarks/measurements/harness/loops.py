@@ -19,10 +19,10 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.batches import loss_divisors, to_device
 from horovod_dpsgd.training import Batch, Recipe, Task
 from horovod_dpsgd.training.config.from_recipe import make_optimizer
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.task import split, to_device
 
 BARE = "bare PyTorch loop"
 OURS = "horovod_dpsgd's loop"
@@ -94,9 +94,10 @@ def train_bare(recipe: Recipe, timed: Timed) -> float:
     whole = len(order) - (task.samples % recipe.batch_size > 0)  # batches of full size
     for batch in task.train_batches(order[step % whole] for step in range(recipe.total_steps(task.samples))):
         optimizer.zero_grad()
-        for part in split(to_device(batch, recipe.device), recipe.accumulate):
+        parts = [to_device(part, recipe.device) for part in task.micro_batches(batch, recipe.accumulate)]
+        for part, divisor in zip(parts, loss_divisors(parts), strict=True):
             with torch.autocast(recipe.device, torch.bfloat16, enabled=recipe.amp):
-                loss = task.loss(network, part) / recipe.accumulate
+                loss = task.loss(network, part) / divisor
             loss.backward()
         if recipe.clip_norm is not None:
             nn.utils.clip_grad_norm_(model.parameters(), recipe.clip_norm)

@@ -10,13 +10,17 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.gossip.transports.network_trial import NetworkInUse
 from horovod_dpsgd.pytorch import timeline
+from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.task import Batch, Part, Sampler, to_device
+from horovod_dpsgd.training.task import Part, Sampler
 
-Interval = Iterator[tuple[int, Batch]]  # this rank's batches, each with the job's step
+StepBatches = tuple[int, list[Batch]]  # the job's step, and this rank's micro-batches of it
+Interval = Iterator[StepBatches]
+_END = object()  # of a task's batches. None would be mistaken for a batch that has lost all its samples
 
 
 class Due(NamedTuple):
@@ -79,8 +83,8 @@ class Coordinator(ABC):
     def end_step(self) -> None:
         """Clip the gradients, finish the communication, and update the weights."""
 
-    def _batches(self, parts: Iterable[Part]) -> Iterator[tuple[int, Batch]]:
-        """Yield the step and the samples of each of these parts of global batches."""
+    def _batches(self, parts: Iterable[Part]) -> Iterator[StepBatches]:
+        """Yield the step and the micro-batches, on the device, of each of these parts of global batches."""
         recipe = self.recipe
         sampler = Sampler(self.task.samples, recipe.batch_size, self.learners.size, recipe.seed, self.task.order)
         steps: deque[int] = deque()  # a task may ask for batches ahead of their use
@@ -93,11 +97,26 @@ class Coordinator(ABC):
         batches = iter(self.task.train_batches(indices()))
         while True:
             with timeline.section("waiting_for_data"):
-                batch = next(batches, None)
-                if batch is None:
-                    return
-                batch = to_device(batch, recipe.device)
-            yield steps.popleft(), batch
+                batch = next(batches, _END)
+                if batch is _END:
+                    break
+                step = steps.popleft()
+                micro_batches = self._micro_batches(step, batch)
+            yield step, micro_batches
+        if steps:
+            raise DataError(f"train_batches has skipped {len(steps)} step(s): yield a batch for each tensor of indices")
+
+    def _micro_batches(self, step: int, batch: Batch) -> list[Batch]:
+        """Cut a batch while it is on the host, where looking at its values does not wait for a GPU."""
+        parts = []
+        if count_samples(batch):
+            parts = list(filter(count_samples, self.task.micro_batches(batch, self.recipe.accumulate)))
+        if not parts:
+            raise DataError(
+                f"the task's batch for step {step + 1} has no samples, and so no mean loss: keep at least one in each "
+                "batch, or leave unusable samples out of the data set"
+            )
+        return [to_device(part, self.recipe.device) for part in parts]
 
     # Reductions
 

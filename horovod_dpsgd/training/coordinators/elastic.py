@@ -128,10 +128,10 @@ class ElasticCoordinator(Coordinator):
         state = self.state
         every = self.recipe.log_every
         state.measured.begin_step()
-        for step, batch in until_meeting:
+        for step, micro_batches in until_meeting:
             if self._follow_first():
                 state.log.say(f"this learner logs from step {step} on: {self.describe_job()}")
-            yield step, batch
+            yield step, micro_batches
             state.step = self.optimizer.steps_taken
             self._attendance.count(state.step)
             if state.step // every > self._logged // every or state.is_at_end:
@@ -145,8 +145,9 @@ class ElasticCoordinator(Coordinator):
     def _loader(self) -> Any:
         """Return this rank's parts of the global batches. They follow its own count, as the job's step may repeat."""
 
-        def read(first: int) -> Iterator[Batch]:
-            return (batch for _, batch in self._batches(Part(number, self.learners.rank) for number in count(first)))
+        def read(first: int) -> Iterator[list[Batch]]:
+            parts = (Part(number, self.learners.rank) for number in count(first))
+            return (micro_batches for _, micro_batches in self._batches(parts))
 
         # `intervals()` needs the batch size to convert the saved data position if the number of ranks has changed
         vars(read)["batch_size"] = self.recipe.batch_size // self.learners.size

@@ -18,13 +18,13 @@ from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.from_recipe import make_algorithm
-from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
+from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval, StepBatches
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together, own_are_averaged
 from horovod_dpsgd.training.result import measurements_of, staleness
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage import checkpoint, frozen_base, model_folder, upgrade
 from horovod_dpsgd.training.storage.run_log import RESULT
-from horovod_dpsgd.training.task import Batch, Part
+from horovod_dpsgd.training.task import Part
 
 SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations
 
@@ -211,7 +211,7 @@ class LockstepCoordinator(FixedCoordinator):
         while not state.is_at_end:
             yield self._interval(batches)
 
-    def _interval(self, batches: Iterator[tuple[int, Batch]]) -> Interval:
+    def _interval(self, batches: Iterator[StepBatches]) -> Interval:
         state = self.state
         end = self._end_of_interval()
         self._request = Asked.NOTHING
@@ -229,7 +229,7 @@ class CounterCoordinator(FixedCoordinator):
     def __init__(self, state: RunState, resume_from: checkpoint.Manifest | None, requests: Requests) -> None:
         super().__init__(state, resume_from, requests)
         self._counter = SharedCounter(self.learners, state.step * self.learners.size)
-        self._next: tuple[int, Batch] | None = None  # a batch that this learner has taken for a later interval
+        self._next: StepBatches | None = None  # a batch that this learner has taken for a later interval
 
     def close(self) -> None:
         super().close()
@@ -245,7 +245,7 @@ class CounterCoordinator(FixedCoordinator):
         while (part := Part(*divmod(self._counter.take(), self.learners.size))).step < self.state.total_steps:
             yield part
 
-    def _interval(self, batches: Iterator[tuple[int, Batch]], pace: Pace) -> Interval:
+    def _interval(self, batches: Iterator[StepBatches], pace: Pace) -> Interval:
         state = self.state
         end = min(self._end_of_interval(), state.step + pace.steps)
         while True:

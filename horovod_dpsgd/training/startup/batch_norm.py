@@ -11,7 +11,8 @@ from torch.nn.modules.batchnorm import _BatchNorm
 
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.task import Task, to_device
+from horovod_dpsgd.training.evaluation import scored_batches
+from horovod_dpsgd.training.task import Task
 
 MIN_SAMPLES = 8  # with fewer, the statistics are so noisy that a model learns much worse
 # "auto" freezes if a rank has fewer samples at a time than this, or if the training set is smaller than that.
@@ -63,8 +64,8 @@ def check(model: nn.Module, task: Task, recipe: Recipe, ranks: int) -> None:
             raise RecipeError(f"{problem}: {_remedies(recipe, ranks, 2)}")
 
     hooks = [layer.register_forward_pre_hook(check_input) for layer in layers]
-    for batch in task.train_batches([torch.tensor([0])]):
-        task.score(model.eval(), to_device(batch, recipe.device))
+    for batch in scored_batches(task, task.train_batches([torch.tensor([0])]), recipe.device):
+        task.score(model.eval(), batch)
     model.train()
     for hook in hooks:
         hook.remove()

@@ -9,10 +9,12 @@ import torch
 from torch import nn
 
 from horovod_dpsgd.algorithms import ALGORITHMS
+from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
 from horovod_dpsgd.topology import Hierarchical
 from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.evaluation import scored_batches
 from horovod_dpsgd.training.startup import batch_norm
-from horovod_dpsgd.training.task import Batch, Task, split, to_device
+from horovod_dpsgd.training.task import Task
 
 MARGIN = 0.1  # of the memory that a pass needs for a moment, for NCCL's buffers, fragmentation and longer samples
 
@@ -26,17 +28,17 @@ def least_accumulate(recipe: Recipe, task: Task, ranks: int) -> int:
     copies = _copies_of_weights(recipe, ranks)
     samples = recipe.batch_size // ranks
     _reserved = [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
-    batch = to_device(task.largest_batch(samples), "cuda")
+    batch = task.largest_batch(samples)
     evaluate(model, task, shards=1 if recipe.eval_own else ranks)
     most = samples if recipe.auto_accumulate else recipe.accumulate
     for accumulate in (parts for parts in range(recipe.accumulate, most) if samples % parts == 0):
         # cuDNN and cuBLAS report a lack of memory as a plain RuntimeError. One with another cause recurs below
         with suppress(RuntimeError):
-            _step(network, task, split(batch, accumulate), recipe.amp, MARGIN)
+            _step(network, task, batch, accumulate, recipe.amp, MARGIN)
             return accumulate
         gc.collect()
         torch.cuda.empty_cache()
-    _step(network, task, split(batch, most), recipe.amp, margin=0)  # a tight fit is better than the CPU
+    _step(network, task, batch, most, recipe.amp, margin=0)  # a tight fit is better than the CPU
     return most
 
 
@@ -56,19 +58,26 @@ def _copies_of_weights(recipe: Recipe, ranks: int) -> int:
 def evaluate(model: nn.Module, task: Task, shards: int) -> None:
     """Score a batch. While a run scores the mean, the learner's own weights take the place of the gradients."""
     _own_weights = [torch.empty_like(p) for p in model.parameters() if p.requires_grad]
-    for on_host in islice(task.shard_batches("heldout", 0, shards), 1):
-        task.score(model.eval(), to_device(on_host, "cuda"))
+    for batch in scored_batches(task, islice(task.shard_batches("heldout", 0, shards), 1), "cuda"):
+        task.score(model.eval(), batch)
 
 
-def _step(network: nn.Module, task: Task, parts: list[Batch], amp: bool, margin: float) -> None:
+def _step(network: nn.Module, task: Task, batch: Batch, accumulate: int, amp: bool, margin: float) -> None:
     """Run a step once to let cuDNN choose its kernels, once to measure its memory, and once with the margin."""
+    if not count_samples(batch):
+        return  # the task has left out these samples, so there is nothing to try
+    cuts = [task.micro_batches(batch, accumulate)]
+    if accumulate == 1 and type(task).micro_batches is not Task.micro_batches:
+        cuts.append(task.micro_batches(batch, 2))  # the task may cut other batches, even if it leaves this one whole
+    steps = [[to_device(part, "cuda") for part in cut] for cut in cuts]
 
     def passes() -> None:
-        network.train().zero_grad()
-        for part in parts[:2]:  # the second one runs beside the gradients of the first
-            with torch.autocast("cuda", torch.bfloat16, enabled=amp):
-                loss = task.loss(network, part)
-            loss.backward()
+        for micro_batches in steps:
+            network.train().zero_grad()
+            for part in micro_batches[:2]:  # the second one runs beside the gradients of the first
+                with torch.autocast("cuda", torch.bfloat16, enabled=amp):
+                    loss = task.loss(network, part)
+                loss.backward()
 
     passes()
     if margin:

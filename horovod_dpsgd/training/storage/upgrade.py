@@ -10,6 +10,7 @@ leave alone what is there already.
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -50,7 +51,14 @@ def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
     unnumbered = max((number for key, number in FORMAT_BY_NEW_KEY.items() if key in keys), default=1)
     if (path.parent / "export/class-checksums.json").exists() and not any(path.parent.glob("export/preprocessing.*")):
         unnumbered = min(unnumbered, 10)  # a resume in format 12 has rewritten the recipe, but not these files
-    steps = {2: _recipe_to_2, 9: _recipe_to_9, 11: _recipe_to_11, 13: _recipe_to_13, 14: _recipe_to_14}
+    steps = {
+        2: _recipe_to_2,
+        9: _recipe_to_9,
+        11: _recipe_to_11,
+        13: _recipe_to_13,
+        14: _recipe_to_14,
+        15: _recipe_to_15,
+    }
     return _apply(steps, {"format": unnumbered} | keys, path)
 
 
@@ -78,6 +86,10 @@ def _recipe_to_14(keys: Keys) -> Keys:
     return _with_legacy(keys, "format_13_layouts")
 
 
+def _recipe_to_15(keys: Keys) -> Keys:
+    return _with_legacy(keys, "ungrouped_batches")
+
+
 def _with_legacy(keys: Keys, *names: str) -> Keys:
     legacy = keys.get("legacy", [])
     return keys | {"legacy": [*legacy, *names]} if isinstance(legacy, list) else keys  # else `Recipe` refuses it
@@ -101,15 +113,20 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
     """
     attendance = {"step": 0, "samples": 0, "hosts": {}, "missed": {}}
     to_10 = _adding(classes=pack_json([]), base=pack_json(left_out), attendance=attendance)
-    steps = {10: to_10, 11: _adding(step=0, best=None), 14: _elastic_state_to_14}
+    steps = {
+        10: to_10,
+        11: _adding(step=0, best=None),
+        14: partial(_with_upgraded_recipe, _recipe_to_14),
+        15: partial(_with_upgraded_recipe, _recipe_to_15),
+    }
     return _apply(steps, state, "the job's state")
 
 
-def _elastic_state_to_14(state: Keys) -> Keys:
+def _with_upgraded_recipe(step: Callable[[Keys], Keys], state: Keys) -> Keys:
     """A joining learner compares its recipe with the one in the state, so both must gain the same `legacy`."""
     if "legacy" not in state["recipe"]:
         return state
-    return state | {"recipe": _recipe_to_14(state["recipe"])}
+    return state | {"recipe": step(state["recipe"])}
 
 
 def result(keys: Keys, path: Path) -> Keys:

@@ -1,5 +1,7 @@
 """Gradient accumulation: a batch computed in parts gives the same run, up to rounding, as the whole batch at once.
 
+So does a batch that the task cuts into unequal parts, whose number differs between steps and ranks.
+
 usage: accumulation_matches.py FOLDER
 """
 
@@ -45,7 +47,13 @@ class Regression(Task):
         return Score(float(self.loss(model, batch)), 0.0, len(batch[0]))
 
 
-def train(algo: str, parts: int) -> tuple[torch.Tensor, list[float]]:
+class Uneven(Regression):
+    def micro_batches(self, batch, parts):
+        cuts = [1, 3, 8][: int(batch[1].sum()) % 4]
+        return list(zip(*(field.tensor_split(cuts) for field in batch), strict=True))
+
+
+def train(task: Task, algo: str, parts: int) -> tuple[torch.Tensor, list[float]]:
     keys = {"algo": algo, "noise_std": 0.01 if algo == "ssgd-star" else 0.0, "accumulate": parts}
     recipe = Recipe(
         task="regression", model="two layers", lr=0.1, batch_size=32, max_steps=10, checkpoint_every=0, log_every=1,
@@ -54,7 +62,7 @@ def train(algo: str, parts: int) -> tuple[torch.Tensor, list[float]]:
     run = folder / "run"
     run.mkdir(exist_ok=True)
     learners.barrier()
-    trainer = Trainer(recipe, Regression(), learners, run)
+    trainer = Trainer(recipe, task, learners, run)
     trainer.coordinator.save_if_due = lambda: None
     losses: list[float] = []
     trainer.state.log.metrics = lambda step, values: losses.append(values.get("train_loss", 0.0))
@@ -68,8 +76,9 @@ def train(algo: str, parts: int) -> tuple[torch.Tensor, list[float]]:
 
 
 for algo in ("ssgd", "ssgd-star", "dpsgd"):
-    (whole, whole_losses), (parts, parts_losses) = train(algo, 1), train(algo, 4)
-    torch.testing.assert_close(parts, whole, rtol=0, atol=1e-12)
-    torch.testing.assert_close(parts_losses, whole_losses, rtol=0, atol=1e-12)
+    whole, whole_losses = train(Regression(), algo, 1)
+    for parts, parts_losses in (train(Regression(), algo, 4), train(Uneven(), algo, 1)):
+        torch.testing.assert_close(parts, whole, rtol=0, atol=1e-12)
+        torch.testing.assert_close(parts_losses, whole_losses, rtol=0, atol=1e-12)
     if learners.rank == 0:
         print(f"{algo}: equal")
