@@ -2,8 +2,8 @@
 
 import math
 import zlib
-from collections.abc import Callable
 from itertools import groupby
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -12,14 +12,48 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from benchmarks.common.cache import key_of
-from benchmarks.nlp import models, unigram
+from benchmarks.nlp import grouping, models, unigram
 from benchmarks.nlp.language_task import HELD_OUT, LanguageTask
 from benchmarks.nlp.loading.token_files import Tokens
 from benchmarks.nlp.loading.tokenizing import ANSWER, FIRST, TOKEN
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.pytorch.batches import split
 from horovod_dpsgd.training import Batch
 
 LOGITS_AT_ONCE = 256  # tokens whose logits exist at the same time in training
+
+
+class MicroBatch(NamedTuple):
+    """Conversations that go through the model together, without what follows their last answer.
+
+    Selecting by a mask makes the host wait until a GPU has counted the selected values. So indices are found before.
+
+    Attributes:
+        tokens: The model's input [B, T], padded on the right.
+        lengths: How many tokens of each row are needed to predict its answers [B].
+        mean_lengths: The mean length of the answers in the whole batch, repeated [B].
+        positions: The N indices into `tokens.flatten()` at which a token of an answer is predicted.
+        targets: These tokens [N].
+    """
+
+    tokens: Tensor
+    lengths: Tensor
+    mean_lengths: Tensor
+    positions: Tensor
+    targets: Tensor
+
+    @classmethod
+    def of(cls, batch: Batch) -> "MicroBatch":
+        """Convert a batch of `ChatTask`, unless it is converted already."""
+        if isinstance(batch, cls):
+            return batch
+        tokens, is_answer, mean_lengths = batch
+        predicts_answer = is_answer[:, 1:]
+        lengths = grouping.ends(predicts_answer)
+        width = int(lengths.max())
+        positions = predicts_answer[:, :width].flatten().nonzero().squeeze(1)
+        targets = tokens[:, 1:][predicts_answer]
+        return cls(tokens[:, :width].contiguous(), lengths, mean_lengths, positions, targets)
 
 
 class ChatTask(LanguageTask):
@@ -29,7 +63,7 @@ class ChatTask(LanguageTask):
     that token is trained on.
 
     A batch holds the tokens [B, block_size], a mask of the answers, and their mean length in the batch [B]. Tokens are
-    padded on the right, so a causal model needs no attention mask.
+    padded on the right, so a causal model needs no attention mask. `loss` and `score` take a batch or a `MicroBatch`.
     """
 
     answers_only = True
@@ -113,9 +147,11 @@ class ChatTask(LanguageTask):
         return {"samples": self.samples, "checksum": self.checksum}
 
     def largest_batch(self, samples: int) -> Batch:
-        lengths = np.fromiter(map(len, self.train), np.int64)
-        longest = np.resize(np.argsort(-lengths), samples)  # repeats conversations if there are too few
-        return self._batch(self.train[longest])
+        """Return copies of the longest conversation, with as many answer tokens as any has. No group is larger."""
+        answers = max(np.count_nonzero(sample & ANSWER) for sample in self.train)
+        worst = max(self.train, key=len) & TOKEN
+        worst[-answers:] |= ANSWER
+        return self._batch(np.tile(worst, (samples, 1)))
 
     def _batch(self, samples: np.ndarray) -> Batch:
         padded = [np.pad(sample, (0, self.options.block_size - len(sample))) for sample in samples]
@@ -124,36 +160,33 @@ class ChatTask(LanguageTask):
         mean_length = is_answer.sum(1).float().mean()
         return numbers & TOKEN, is_answer, mean_length.repeat(len(samples))  # repeated, so that micro-batches get it
 
-    def _features(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Callable[[Tensor], Tensor], Tensor]:
-        """Run the model up to its output layer, whose logits may be too large to compute at once.
-
-        Returns:
-            The features at the N positions that predict a token of an answer, the function that converts features to
-            logits, and the target tokens [N].
-        """
-        tokens, is_answer, _ = batch
-        last = int(is_answer.nonzero()[:, 1].max())  # nothing after the last answer is needed
-        features, to_logits = models.logits_at(model, tokens[:, :last], is_answer[:, 1 : last + 1])
-        return features, to_logits, tokens[is_answer]
+    def micro_batches(self, batch: Batch, parts: int) -> list[Batch]:
+        if "ungrouped_batches" in self.recipe.legacy:
+            return [MicroBatch.of(part) for part in split(batch, parts)]
+        _, is_answer, _ = batch
+        groups = grouping.by_length(grouping.ends(is_answer), parts, self.recipe.device)
+        return [MicroBatch.of([field[rows] for field in batch]) for rows in groups]
 
     def _predictions(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
-        features, to_logits, targets = self._features(model, batch)
-        return to_logits(features).float(), targets
+        chats = MicroBatch.of(batch)
+        features, to_logits = models.logits_at(model, chats.tokens, chats.positions)
+        return to_logits(features).float(), chats.targets
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
-        features, to_logits, targets = self._features(model, batch)
+        chats = MicroBatch.of(batch)
+        features, to_logits = models.logits_at(model, chats.tokens, chats.positions)
 
         def summed_loss(features: Tensor, targets: Tensor) -> Tensor:
             return F.cross_entropy(to_logits(features).float(), targets, reduction="sum")
 
-        chunks = zip(features.split(LOGITS_AT_ONCE), targets.split(LOGITS_AT_ONCE), strict=True)
+        *chunks, last = zip(features.split(LOGITS_AT_ONCE), chats.targets.split(LOGITS_AT_ONCE), strict=True)
         # Checkpointing frees each chunk's logits, and computes them again in the backward pass.
         losses = [checkpoint(summed_loss, *chunk, use_reentrant=False) for chunk in chunks]
-        # A mean over each micro-batch would make the tokens' weights depend on `accumulate`.
-        _, _, mean_lengths = batch
-        mean = torch.stack(losses).sum() / mean_lengths.sum()
+        losses.append(summed_loss(*last))  # which begins with this chunk
+        # A mean over each micro-batch would make the tokens' weights depend on how the batch was cut.
+        mean = torch.stack(losses).sum() / chats.mean_lengths.sum()
         if not self.options.equal_token_weights:
             return mean
         # In that mean a token weighs more if the batch has few, which teaches short answers. So only the value is the
         # mean. For the gradient, the sum is divided by the tokens of an average batch, which needs no communication.
-        return mean.detach() + (mean - mean.detach()) * (mean_lengths[0] / self.mean_length)
+        return mean.detach() + (mean - mean.detach()) * (chats.mean_lengths[0] / self.mean_length)

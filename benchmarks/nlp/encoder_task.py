@@ -13,7 +13,7 @@ from torch.nn import functional as F
 from benchmarks.common import lora
 from benchmarks.common.loading.labels import MISSING
 from benchmarks.common.options import Column, Options, parse
-from benchmarks.nlp import exporting
+from benchmarks.nlp import exporting, grouping
 from benchmarks.nlp.loading.tokenizing import SavedTokenizer
 from benchmarks.nlp.models import hugging_face
 from horovod_dpsgd.errors import RecipeError
@@ -111,6 +111,11 @@ class EncoderTask(Task):
         indices = torch.arange(sizes[part])[shard::shards]
         return (self.batch(part, chosen) for chosen in indices.split(EVALUATION_BATCH) if len(chosen))
 
+    def micro_batches(self, batch: Batch, parts: int) -> list[Batch]:
+        if "ungrouped_batches" in self.recipe.legacy or len(batch) == 2:
+            return super().micro_batches(batch, parts)
+        return [group for _, group in grouped(batch, parts, self.recipe.device)]
+
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         labels = batch[1]
         return F.cross_entropy(logits_of(model, batch).float(), labels)
@@ -130,6 +135,18 @@ def make_classifier(encoder: str, classes: int, lora_rank: int, may_fetch: bool)
     model = hugging_face.classifier(encoder, classes, may_fetch)
     head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
     return lora.adapted(model, lora_rank, head)
+
+
+def grouped(batch: Batch, parts: int, device: str) -> Iterator[tuple[Tensor, Batch]]:
+    """Yield the groups of similar length in a padded batch, each cut to its longest text, and their rows in the batch.
+
+    Padding on the left stays, since it decides the positions of the tokens.
+    """
+    tokens, labels, attention_mask = batch
+    lengths = grouping.ends(attention_mask)
+    for rows in grouping.by_length(lengths, parts, device):
+        width = int(lengths[rows].max())
+        yield rows, (tokens[rows, :width], labels[rows], attention_mask[rows, :width])
 
 
 def logits_of(model: nn.Module, batch: Batch) -> Tensor:

@@ -100,9 +100,14 @@ class LabelledTask(EncoderTask, RecordedTask):
         return labelled.make_record(parts, self.files)._replace(earlier=self._earlier)
 
     def largest_batch(self, samples: int) -> Batch:
-        lengths = np.array([len(text) for text, _ in self.parts["train"]])
-        longest = np.resize(np.argsort(-lengths), samples)  # repeats texts if there are too few
-        return self.batch("train", torch.from_numpy(longest))
+        """Return copies of the longest text, since a group of texts is as wide as its longest."""
+        characters = np.array([len(text) for text, _ in self.parts["train"]])
+        candidates = self.batch("train", torch.from_numpy(np.argsort(-characters)[:samples]))
+        _, _, candidates_mask = candidates
+        rows = candidates_mask.sum(1).argmax().repeat(samples)
+        tokens, labels, attention_mask = (field[rows] for field in candidates)
+        attention_mask[:, 0] = 0  # a mask without zeros is dropped, and attention then needs less memory than in a run
+        return tokens, labels, attention_mask
 
     def batch(self, part: str, indices: Tensor) -> Batch:
         samples = [self.parts[part][index] for index in indices.tolist()]

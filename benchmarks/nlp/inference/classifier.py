@@ -17,7 +17,7 @@ from benchmarks.common.recorded_classifier import Found, RecordedClassifier
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
 from benchmarks.common.wording import abridged
 from benchmarks.nlp import passage_task
-from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, logits_of, make_classifier
+from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, grouped, logits_of, make_classifier
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.text_model import TextModel
 from benchmarks.nlp.labelled_task import find_files
@@ -124,17 +124,27 @@ class TextClassifier(TextModel, RecordedClassifier):
         return torch.from_numpy(np.pad(np.array(texts, np.int64), ((0, 0), (1, 1)), constant_values=ends)), labels
 
     def _logits(self, model: nn.Module, batches: Iterable[Batch]) -> Iterator[tuple[Tensor, Tensor]]:
-        for batch in (to_device(each, self.recipe.device) for each in batches):
-            yield logits_of(model, batch), batch[1]
+        for batch in batches:
+            yield self._logits_in_order(model, batch), batch[1].to(self.recipe.device)
+
+    def _logits_in_order(self, model: nn.Module, batch: Batch) -> Tensor:
+        """Return the logits of a batch that is still on the host. Padded texts are computed in groups by length."""
+        device = self.recipe.device
+        if len(batch) == 2:
+            return logits_of(model, to_device(batch, device))
+        rows, groups = zip(*grouped(batch, 1, device), strict=True)
+        logits = torch.cat([logits_of(model, to_device(group, device)) for group in groups])
+        return logits[torch.cat(rows).argsort()]
 
     def predict(self, request: Request) -> Iterator[Prediction]:
         model = self._make_model()
         texts = inputs.read(request, [self._options.text_column, "text"])
         truncated = 0
         while some := list(islice(texts, EVALUATION_BATCH)):
-            encoded = self._encoded([each.text.strip() for each in some]).to(self.recipe.device)
+            encoded = self._encoded([each.text.strip() for each in some])
             truncated += int((encoded.attention_mask.sum(1) == self._tokenizer.model_max_length).sum())
-            logits = model(input_ids=encoded.input_ids, attention_mask=encoded.attention_mask).logits
+            no_labels = torch.zeros(len(some))
+            logits = self._logits_in_order(model, (encoded.input_ids, no_labels, encoded.attention_mask))
             fields = [{"text": each.text, "input": each.source} for each in some]
             predictions = classification.predictions(fields, logits, self._classes, request.top)
             yield from map(with_cells, predictions, (each.others for each in some))

@@ -127,15 +127,16 @@ def logits(model: nn.Module, tokens: Tensor) -> Tensor:
     return model(tokens) if is_plain(model) else model(input_ids=tokens, use_cache=False).logits
 
 
-def logits_at(model: nn.Module, tokens: Tensor, chosen: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
-    """Return features [N, -] of the positions in the mask `chosen` [B, T], and a function that makes logits of them.
+def logits_at(model: nn.Module, tokens: Tensor, positions: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
+    """Return features [N, -] at these indices into `tokens.flatten()`, and a function that makes logits of them.
 
     The features are hidden states if the model allows it, so that only a few logits need to exist at a time.
     """
     inner = _unwrapped(model)
     if not output_layer.is_separable(inner):
-        return logits(model, tokens)[chosen], nn.Identity()
-    return output_layer.hidden_states(model, tokens)[chosen], partial(output_layer.logits, inner)
+        return logits(model, tokens).flatten(0, 1).index_select(0, positions), nn.Identity()
+    hidden = output_layer.hidden_states(model, tokens)
+    return hidden.flatten(0, 1).index_select(0, positions), partial(output_layer.logits, inner)
 
 
 def _unwrapped(model: nn.Module) -> nn.Module:
