@@ -55,8 +55,8 @@ def test_the_answers_are_trained_on_and_shown(tmp_path, capsys, template, record
 
 @pytest.mark.parametrize("between", ["user", "tool"])
 def test_preparing_a_chat_takes_time_linear_in_its_length(tmp_path, monkeypatch, between):
-    tokenizer, render, rendered = save_tokenizer(tmp_path, TEMPLATE), Conversation._render, []
-    monkeypatch.setattr(Conversation, "_render", lambda *a, **k: rendered.append(len(a[1])) or render(*a, **k))
+    tokenizer, render, rendered = save_tokenizer(tmp_path, TEMPLATE), Conversation._variant, []
+    monkeypatch.setattr(Conversation, "_variant", lambda *a, **k: rendered.append(len(a[1])) or render(*a, **k))
     chat = FIRST + [{"role": between, "content": "b "}, SECOND[1]] * 100
     conversation = Conversation(tokenizer, chat, {"tools": None})
     spans = conversation.spans(range(1, len(chat), 2), ("</s>",))

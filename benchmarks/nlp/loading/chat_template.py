@@ -1,6 +1,7 @@
 """Apply a chat template, and find out where it puts the answers and what it leaves out.
 
 Few templates declare either. So a conversation is rendered again with marks in its messages, which are then looked up.
+Most templates only copy the contents into a frame that depends on the roles. These renderings then fill a cached frame.
 """
 
 import json
@@ -8,6 +9,7 @@ import re
 from collections.abc import Sequence
 from copy import deepcopy
 from datetime import datetime
+from functools import cached_property, lru_cache
 from itertools import accumulate
 from os.path import commonprefix
 from typing import Any
@@ -21,6 +23,8 @@ FIXED_CLOCK = "{% macro strftime_now(format) %}{{ format" + DATE_CODES + " }}{% 
 # Letters and digits, which no template escapes or trims
 MARK = "Zq7markX"
 ANSWER_MARK = "Zq7answerX"
+SLOT = "Zq7slotX"
+NUMBERED_SLOT = re.compile(rf"{SLOT}(\d+)X")
 NOT_TEXT = ("role", "weight", "id", "tool_call_id", "tool_calls")
 
 
@@ -31,7 +35,7 @@ class Conversation:
         self.tokenizer = tokenizer
         self.messages = messages
         self.template = tokenizer.get_chat_template(tools=variables["tools"])
-        self.variables = variables | {"chat_template": FIXED_CLOCK + self.template}
+        self.variables = variables
         functions = [call["function"] for message in messages for call in message.get("tool_calls", ())]
         functions = [function for function in functions if isinstance(function["arguments"], dict)]
         try:  # most templates expect the arguments as a mapping, but some print or concatenate them as JSON text
@@ -45,14 +49,43 @@ class Conversation:
             self.text = self._render(messages)
 
     def _render(self, messages: list[Message], **variables: Any) -> str:
-        return self.tokenizer.apply_chat_template(messages, tokenize=False, **self.variables | variables)
+        return _apply(self.tokenizer, self.template, messages, self.variables | variables)
+
+    def _fill_frame(self, messages: list[Message], **variables: Any) -> str:
+        """Return what `_render` would if the template copied the contents, whatever they are."""
+        contents = []
+        outline = []
+        for index, message in enumerate(messages):
+            content = message["content"].strip()  # the white space stays in the outline, as a template may trim it
+            slot = f"{SLOT}{index}X" if content else ""
+            contents.append(content)
+            outline.append(message | {"content": message["content"].replace(content, slot, 1)})
+        frame = _frame(self.tokenizer, self.template, json.dumps([outline, self.variables | variables]))
+        return NUMBERED_SLOT.sub(lambda found: contents[int(found[1])], frame)
+
+    @cached_property
+    def _fits_frames(self) -> bool:
+        """Whether frames give this conversation's text, and the prompt for its last message."""
+        prompt = self.messages[:-1]
+        try:
+            if self._fill_frame(self.messages) != self.text:
+                return False
+            expected = self._render(prompt, add_generation_prompt=True)
+            return self._fill_frame(prompt, add_generation_prompt=True) == expected
+        except Exception:  # a template may refuse an outline in any way. What it makes of the real messages then counts
+            return False
+
+    def _variant(self, messages: list[Message], **variables: Any) -> str:
+        """Render a part of the conversation, or the conversation with marks."""
+        render = self._fill_frame if self._fits_frames else self._render
+        return render(messages, **variables)
 
     def _after_mark(self, messages: list[Message], **variables: Any) -> str:
-        return self._render(messages, **variables).rpartition(MARK)[2]
+        return self._variant(messages, **variables).rpartition(MARK)[2]
 
     def omitted(self) -> set[str]:
         """Return the names of the conversation's parts that the text lacks."""
-        marked = deepcopy(self.messages)
+        marked = [dict(message) for message in self.messages]
         names = []
 
         def mark(name: str) -> str:
@@ -60,15 +93,17 @@ class Conversation:
             return f"{MARK}{len(names)}X"
 
         for message in marked:
-            for call in message.get("tool_calls", ()):
-                call["function"]["name"] += mark("tool_calls")
+            if "tool_calls" in message:
+                message["tool_calls"] = deepcopy(message["tool_calls"])
+                for call in message["tool_calls"]:
+                    call["function"]["name"] += mark("tool_calls")
             for key, value in message.items():
                 if value and key not in NOT_TEXT and (message["role"], key) != ("tool", "name"):
                     end = mark(f"the {key} of {message['role']} messages")
                     message[key] = value + end if isinstance(value, str) else value
             if "</think>" in message["content"]:
                 message["content"] = message["content"].replace("</think>", mark("the text in <think>") + "</think>")
-        text = self._render(marked)
+        text = self._variant(marked)
         omitted = {name for number, name in enumerate(names, 1) if f"{MARK}{number}X" not in text}
         tools = self.variables["tools"]
         if tools and self._render(self.messages, tools=tools * 2) == self.text:
@@ -105,7 +140,7 @@ class Conversation:
 
     def _offsets(self, indices: Sequence[int]) -> dict[int, int]:
         """Return where the content before each of these messages ends in the text, if one rendering can show that."""
-        marked = self._render(_marked(self.messages, {index - 1: f"{MARK}{index}X" for index in indices}))
+        marked = self._variant(_marked(self.messages, {index - 1: f"{MARK}{index}X" for index in indices}))
         pieces = re.split(rf"{MARK}(\d+)X", marked)
         texts = pieces[::2]
         found = map(int, pieces[1::2])
@@ -144,6 +179,18 @@ class Conversation:
             stops = stops if is_closed else list(special_tokens)
             end = min((rest.index(stop, start) + len(stop) for stop in stops if stop in rest[start:]), default=0)
         return start, end
+
+
+def _apply(tokenizer: Any, template: str, messages: list[Message], variables: dict[str, Any]) -> str:
+    variables = variables | {"chat_template": FIXED_CLOCK + template}
+    return tokenizer.apply_chat_template(messages, tokenize=False, **variables)
+
+
+@lru_cache(maxsize=1024)
+def _frame(tokenizer: Any, template: str, outline: str) -> str:
+    """Render an outline: the JSON of messages with slots as their contents, and of the template's variables."""
+    messages, variables = json.loads(outline)
+    return _apply(tokenizer, template, messages, variables)
 
 
 def _marked(messages: list[Message], marks: dict[int, str]) -> list[Message]:

@@ -67,17 +67,17 @@ class Dialogues(Text):
     template: object = None
     answers_only: bool = False  # whether the loss covers only the answers
     unit = "records"
+    size_unit = "record"  # to count characters, every record would have to be rendered
 
     def state(self) -> object:
         named_tokens = self.tokenizer and self.tokenizer.special_tokens_map
         return FORMAT, super().state(), self.template, named_tokens, self.answers_only
 
-    @cached_property
-    def characters(self) -> int:
-        """The number of characters, counted without the slow search for the answers."""
-        if self.answers_only and self.template:
-            return replace(self, answers_only=False).characters
-        return super().characters
+    def _measure(self) -> int:
+        return sum(1 for _ in self.rows(self.columns))
+
+    def size_of(self, part: Part) -> int:
+        return 1
 
     @cached_property
     def _special_tokens(self) -> tuple[str, ...]:

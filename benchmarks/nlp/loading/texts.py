@@ -45,11 +45,6 @@ class Part(NamedTuple):
         is_last = not self.context[1]
         return self.text.count("\n") + (is_last and not self.text.endswith("\n"))
 
-    @property
-    def characters(self) -> int:
-        """The length of the text, with the line end."""
-        return len(self.text) + self.ends
-
 
 @dataclass(frozen=True)
 class Text:
@@ -60,6 +55,7 @@ class Text:
     remarks: tuple[str, ...] = ()  # for the user, about files that are missing or left out
     columns: Sequence[str] = ("text",)  # what is read of tables
     unit = "lines"
+    size_unit = "character"  # what progress bars count
 
     def rows(self, columns: Sequence[str]) -> Iterator[tuple[Path, str, Sequence[Any]]]:
         """Yield the file and the place of each row, and its values in these columns."""
@@ -76,10 +72,17 @@ class Text:
         return _column(path, self.reader(path, self.columns)) if self.reader else text_files.pieces(path)
 
     @cached_property
-    def characters(self) -> int:
-        """The number of characters. Counting them takes about a hundredth of the time of tokenizing."""
+    def size(self) -> int:
+        """The total of a progress bar, in `size_unit`. Counting takes about a hundredth of the time of tokenizing."""
         with bar(f"measuring {self.paths[0]}", unit=""):
-            return sum(part.characters for part in self.parts())
+            return self._measure()
+
+    def _measure(self) -> int:
+        return sum(map(self.size_of, self.parts()))
+
+    def size_of(self, part: Part) -> int:
+        """Return how much of `size` one of the parts has."""
+        return len(part.text) + part.ends
 
     def state(self) -> object:
         """Return a fingerprint that changes when the text does. Its repr is hashed."""

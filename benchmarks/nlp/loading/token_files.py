@@ -138,10 +138,10 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
     path = folder / TOKENS
     before = text.state()
     done = _resumed(folder, encoder)
-    say(f"tokenizing {name}, {text.characters:,} characters, once for all runs")
+    say(f"tokenizing {name}, {text.size:,} {text.size_unit}s, once for all runs")
     todo = text.parts()
-    earlier = sum(part.characters for part in islice(todo, done.parts))
-    with bar(f"tokenizing {name}", text.characters, "character", earlier) as shown, path.open("ab") as file:
+    earlier = sum(map(text.size_of, islice(todo, done.parts)))
+    with bar(f"tokenizing {name}", text.size, text.size_unit, earlier) as shown, path.open("ab") as file:
         file.truncate(done.tokens * np.dtype(done.dtype).itemsize)
         saved = time.monotonic()
         for parts in _batches(todo):
@@ -156,7 +156,7 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
                 for warning in part.warnings:
                     count, place = done.warnings.get(warning, (0, part.place))
                     done.warnings[warning] = count + 1, place
-            shown.update(sum(part.characters for part in parts))
+            shown.update(sum(map(text.size_of, parts)))
             if time.monotonic() - saved > SAVE_SECONDS:
                 file.flush()
                 os.fsync(file.fileno())
@@ -168,7 +168,7 @@ def _make(folder: Path, text: Text, encoder: Encoder, name: str) -> None:
     with bar(f"computing checksums of {name}", unit=""):
         inputs = [{"path": str(p.resolve()), "bytes": p.stat().st_size, "sha256": sha256(p)} for p in text.paths]
         manifest = {"format": FORMAT, "sha256": sha256(path), "inputs": inputs, **vars(done)}
-    write_whole(folder / FILE, encoder.tokenizer.to_str())
+    write_whole(folder / FILE, encoder.serialized)
     write_whole(folder / MANIFEST, json.dumps(manifest, default=np.ndarray.tolist))
 
 

@@ -6,12 +6,13 @@ The library is imported only when there is text to tokenize. Learners that find 
 from __future__ import annotations
 
 import hashlib
-from bisect import bisect_left
+import re
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import accumulate
+from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,6 +37,9 @@ END_OF_TEXT = "<|endoftext|>"
 NEWLINE = "Ċ"  # "\n" in byte-level tokenizers
 LINE_ENDS = ("[SEP]", "</s>", END_OF_TEXT)  # used as line ends with tokenizers that drop or do not know "\n"
 UNKNOWN_LETTER = "\ue000"  # a private-use code point, which no vocabulary has
+PIECE = 2**13  # characters, roughly, that the tokenizer gets at once
+MARGIN = 32  # characters beside a cut that are tokenized to find the tokens at the cut
+BETWEEN_WORDS = re.compile(r"(?<=\w) (?=\w)")
 FIRST = 2**31  # the bit that marks the first token of a conversation
 ANSWER = 2**30  # the bit that marks the tokens of its answers
 TOKEN = ANSWER - 1  # the bits of the token itself
@@ -46,7 +50,8 @@ class Encoder:
 
     Attributes:
         vocabulary: Tokens are numbered below it (some tokenizers leave numbers unused).
-        digest: The SHA-256 of the tokenizer.
+        serialized: The tokenizer as the content of a tokenizer.json.
+        digest: The SHA-256 of that.
     """
 
     def __init__(self, tokenizer: tokenizers.Tokenizer) -> None:
@@ -54,7 +59,8 @@ class Encoder:
         tokenizer.no_truncation()
         self.tokenizer = tokenizer
         self.vocabulary = 1 + max(tokenizer.get_vocab().values(), default=-1)
-        self.digest = hashlib.sha256(tokenizer.to_str().encode()).hexdigest()
+        self.serialized = tokenizer.to_str()
+        self.digest = hashlib.sha256(self.serialized.encode()).hexdigest()
         unknown = getattr(tokenizer.model, "unk_token", None)
         self._unknown = unknown if unknown and tokenizer.token_to_id(UNKNOWN) is None else UNKNOWN
         # Some tokenizers put a space before every text, even if it begins with one
@@ -73,11 +79,49 @@ class Encoder:
         contexts = [part.context or ("", "") for part in parts]
         texts = [before + part.text + after for part, (before, after) in zip(parts, contexts, strict=True)]
         numbers: list[int] = []
-        for part, (before, after), encoding in zip(parts, contexts, self.tokenizer.encode_batch(texts), strict=True):
-            starts = list(accumulate((start for start, _ in encoding.offsets), max))  # an appended </s> has offset 0
-            end = bisect_left(starts, len(before) + len(part.text)) if after else len(starts)
-            numbers += encoding.ids[bisect_left(starts, len(before)) : end]
+        encodings = self.tokenizer.encode_batch_fast([self._pieces(text) for text in texts], is_pretokenized=True)
+        for text, (before, after), encoding in zip(texts, contexts, encodings, strict=True):
+            ids = encoding.ids
+            first = self._count_leading(text, ids, len(before))
+            end = len(ids) - self._count_trailing(text, ids, len(after))
+            numbers += ids[first:end]
         return np.array(numbers, np.int64)
+
+    def _pieces(self, text: str) -> list[str]:
+        """Cut a text between words where that leaves its tokens as they are. Short pieces are tokenized faster."""
+        cuts = [0]
+        for start in range(PIECE, len(text), PIECE):
+            gap = BETWEEN_WORDS.search(text, start, start + PIECE)
+            if gap and self._splits_at(text, gap.start()):
+                cuts.append(gap.start())
+        return [text[start:end] for start, end in pairwise([*cuts, len(text)])]
+
+    def _splits_at(self, text: str, cut: int) -> bool:
+        left = text[cut - MARGIN : cut]
+        right = text[cut : cut + MARGIN]
+        return self._ids(left + right) == self._ids(left) + self._ids(right)
+
+    def _count_leading(self, text: str, ids: list[int], characters: int) -> int:
+        """Return how many of a text's tokens `ids` start in so many first characters.
+
+        Offsets make tokenizing a long text much slower. So they are taken from its edge, if that has the same tokens.
+        """
+        edge = self.tokenizer.encode(text[: characters + MARGIN])
+        count = _tokens_started(edge, characters)
+        if edge.ids[: count + 1] == ids[: count + 1]:
+            return count
+        return _tokens_started(self.tokenizer.encode(text), characters)
+
+    def _count_trailing(self, text: str, ids: list[int], characters: int) -> int:
+        """Like `_count_leading`, for the last characters."""
+        if not characters:
+            return 0
+        edge_text = text[-characters - MARGIN :]
+        edge = self.tokenizer.encode(edge_text)
+        count = len(edge) - _tokens_started(edge, len(edge_text) - characters)
+        if edge.ids[-count - 1 :] == ids[-count - 1 :]:
+            return count
+        return len(ids) - _tokens_started(self.tokenizer.encode(text), len(text) - characters)
 
     def _encode_separately(self, parts: Sequence[Part]) -> np.ndarray:
         """Tokenize each record or line by itself, and append the token for "\\n" or a substitute."""
@@ -119,11 +163,32 @@ class ChatEncoder(Encoder):
         encodings = self.tokenizer.encode_batch([part.text for part in parts], add_special_tokens=False)
         conversations = [np.array(encoding.ids, np.int64) for encoding in encodings]
         for part, encoding, numbers in zip(parts, encodings, conversations, strict=True):
-            starts, ends = np.reshape(encoding.offsets, (-1, 2)).T
             for start, end in part.answers:
-                numbers[ends.searchsorted(start, "right") : starts.searchsorted(end)] |= ANSWER
+                numbers[_tokens_ended(encoding, start) : _tokens_started(encoding, end)] |= ANSWER
             numbers[:1] = numbers[:1] & TOKEN | FIRST  # the first token cannot be predicted
         return np.concatenate(conversations)
+
+
+def _tokens_started(encoding: tokenizers.Encoding, position: int) -> int:
+    """Return the number of tokens that start before this position in the text."""
+    return bisect_left(range(len(encoding)), position, key=lambda index: _span(encoding, index)[0])
+
+
+def _tokens_ended(encoding: tokenizers.Encoding, position: int) -> int:
+    """Return the number of tokens that end at or before this position in the text."""
+    return bisect_right(range(len(encoding)), position, key=lambda index: _span(encoding, index)[1])
+
+
+def _span(encoding: tokenizers.Encoding, index: int) -> tuple[int, int]:
+    """Return a token's range of characters. One that the tokenizer has added, such as </s>, shares its predecessor's.
+
+    Unlike `encoding.offsets`, this makes no tuple for every token.
+    """
+    for earlier in range(index, -1, -1):
+        span = encoding.token_to_chars(earlier)
+        if span is not None:
+            return span
+    return 0, 0
 
 
 @dataclass(frozen=True)
@@ -169,17 +234,17 @@ class TrainedTokenizer:
             initial_alphabet=library.pre_tokenizers.ByteLevel.alphabet(),
             show_progress=False,
         )
-        say(f"training a tokenizer on {self.text.characters:,} characters, once for all runs")
+        say(f"training a tokenizer on {self.text.size:,} {self.text.size_unit}s, once for all runs")
         with ExitStack() as after_reading:  # on a large text, merging takes as long as reading
             tokenizer.train_from_iterator(self._read(after_reading), trainer)
         write_whole(path, tokenizer.to_str())
         return tokenizer
 
     def _read(self, after: ExitStack) -> Iterator[str]:
-        with bar("training a tokenizer", self.text.characters, "character") as progress:
+        with bar("training a tokenizer", self.text.size, self.text.size_unit) as progress:
             for part in self.text.parts():
                 yield part.text
-                progress.update(part.characters)
+                progress.update(self.text.size_of(part))
         after.enter_context(bar("choosing the tokenizer's words", unit=""))
 
 

@@ -151,6 +151,22 @@ def test_a_whole_text_has_the_tokens_of_one_string(tmp_path, style, longest, mon
     assert sum(part.lines for part in parts) == len(whole.splitlines())
 
 
+@pytest.mark.parametrize("style", TOKENIZERS)
+@pytest.mark.parametrize("spans_words", [False, True])
+def test_pieces_and_edges_leave_a_stretch_the_tokens_that_start_in_it(style, spans_words, monkeypatch):
+    monkeypatch.setattr(tokenizing, "PIECE", 11)
+    monkeypatch.setattr(tokenizing, "MARGIN", 5)
+    encoder = letters(style)
+    encoder.tokenizer.add_tokens(["ddddddd", "b cd"] if spans_words else ["ddddddd"])  # longer than the margin
+    text = "ab cd ab  ab\n" * 5 + "d" * 40 + " cd ab" * 5
+    whole = encoder.tokenizer.encode(text)
+    for start in range(len(text) - 20):
+        end = start + 20
+        part = texts.Part(text[start:end], ends=False, context=(text[:start], text[end:]))
+        expected = [token for token, span in zip(whole.ids, whole.offsets, strict=True) if start <= span[0] < end]
+        assert encoder.encode_parts([part]).tolist() == expected
+
+
 @pytest.mark.parametrize(("adds_line_ends", "expected"), [(True, [2, 0, 1, 1, 6, 1]), (False, [2, 0, 0, 0, 6])])
 def test_line_ends_that_a_tokenizer_would_lose_can_be_added(tmp_path, adds_line_ends, expected):
     source = ExistingTokenizer(str(word_pieces(tmp_path)), may_fetch=False, adds_line_ends=adds_line_ends)
