@@ -1,6 +1,7 @@
 """Hybrid decoding: scaled likelihoods from the acoustic model, and Viterbi search through a loop of phones."""
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import numpy as np
 import torch
@@ -22,7 +23,20 @@ def log_posteriors(model: nn.Module, frames: np.ndarray) -> Iterator[Tensor]:
     """Yield log p(state | frame) on the CPU, [T, K], for consecutive pieces of an utterance's frames."""
     device = next(model.parameters()).device
     for piece in torch.tensor(frames, dtype=torch.float32).split(MAX_FRAMES):
-        yield model(piece[None].to(device))[0].log_softmax(1).cpu()
+        with _without_onednn():
+            logits = model(piece[None].to(device))[0]
+        yield logits.log_softmax(1).cpu()
+
+
+@contextmanager
+def _without_onednn() -> Iterator[None]:
+    """On a CPU, oneDNN keeps a kernel for each length that it sees: gigabytes over a large test set."""
+    was_enabled = torch.backends.mkldnn.enabled
+    torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        torch.backends.mkldnn.enabled = was_enabled
 
 
 def log_likelihoods(log_posteriors: Tensor, counts: np.ndarray, prior_weight: float = 1.0) -> np.ndarray:

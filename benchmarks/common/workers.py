@@ -1,14 +1,19 @@
-"""Choose the number and the start method of the worker processes that decode images and recordings."""
+"""Run the worker processes that decode images and recordings, and choose their number."""
 
 import multiprocessing
 import os
 import shutil
 import sys
+from collections.abc import Iterable, Iterator
 from multiprocessing.context import ForkServerContext
+from typing import Any
+
+import torch
+from torch.utils.data import DataLoader, Dataset
 
 from horovod_dpsgd.job import hardware
 from horovod_dpsgd.system import cgroups, machine
-from horovod_dpsgd.system.processes import environment_local_size
+from horovod_dpsgd.system.processes import environment_local_size, sparing_children
 
 SLOW_IMPORTS = ("torch.utils.data", "torchvision.transforms.v2")
 MAX_WORKERS = 16
@@ -51,3 +56,62 @@ def worker_context() -> ForkServerContext:
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([name for name in SLOW_IMPORTS if name in sys.modules])
     return context
+
+
+class Workers:
+    """Processes that decode batches ahead of their use. They live on from one evaluation to the next.
+
+    Args:
+        count: With 0 the learner decodes each batch itself, when it is needed.
+        ahead: The batches that each worker prefetches.
+        pin: Put batches into pinned memory, from which copies to a GPU overlap computation.
+    """
+
+    def __init__(self, count: int, ahead: int, pin: bool) -> None:
+        self.count = count
+        self.ahead = ahead
+        self.pin = pin
+        self._idle: list[tuple[DataLoader, _Requests]] = []
+
+    def map(self, decoder: Dataset, requests: Iterable[Any]) -> Iterator[Any]:
+        """Yield `decoder[request]` for each request, in order. Raises RuntimeError if a worker has died.
+
+        Args:
+            decoder: The same in every call, because workers keep their copy of it.
+        """
+        if not self.count:
+            yield from map(decoder.__getitem__, requests)
+            return
+        loader, sampler = self._idle.pop() if self._idle else self._make_loader(decoder)
+        sampler.requests = requests
+        try:
+            with sparing_children():
+                batches = iter(loader)
+            yield from batches
+        except (OSError, EOFError) as error:  # a worker died while sending; other deaths raise RuntimeError
+            raise RuntimeError(f"a DataLoader worker exited unexpectedly while it sent a batch ({error})") from error
+        self._idle.append((loader, sampler))
+
+    def _make_loader(self, decoder: Dataset) -> tuple[DataLoader, "_Requests"]:
+        sampler = _Requests()
+        loader: DataLoader = DataLoader(
+            decoder,
+            batch_size=None,  # a request is a whole batch
+            sampler=sampler,
+            num_workers=self.count,
+            prefetch_factor=self.ahead,
+            multiprocessing_context=worker_context(),
+            persistent_workers=True,
+            pin_memory=self.pin,
+            generator=torch.Generator(),  # without one it would draw from the learner's generator at every start
+        )
+        return loader, sampler
+
+
+class _Requests:
+    """A sampler that can be refilled: a DataLoader's sampler cannot be replaced."""
+
+    requests: Iterable[Any] = ()
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.requests)

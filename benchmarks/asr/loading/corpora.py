@@ -2,10 +2,11 @@
 
 import zlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import median_low
+from typing import NamedTuple
 
 from benchmarks.asr.loading.layouts import (
     AUDIO,
@@ -40,12 +41,33 @@ COLUMNS = {
     "duration": ("duration",),
     "end": ("end end_time",),
 }
-CHOICE = "to use a table or a folder, pass it as --train or --heldout"
 Chosen = Mapping[str, str | None]
 
 
+class Command(NamedTuple):
+    """How the command that reads a corpus speaks to its user.
+
+    Attributes:
+        say: Prints a remark.
+        choice: How to select a table or a folder.
+        column_option: How to name a column, with {} for its role.
+    """
+
+    say: Callable[[str], None]
+    choice: str
+    column_option: str
+
+
+PREPARE = Command(say, "to use a table or a folder, pass it as --train or --heldout", "--{}-column NAME")
+
+
 def find(
-    train: Path, heldout: Path | None, fraction: float | None, columns: Chosen | None = None, rules: Rules = CURRENT
+    train: Path,
+    heldout: Path | None,
+    fraction: float | None,
+    columns: Chosen | None = None,
+    rules: Rules = CURRENT,
+    command: Command = PREPARE,
 ) -> dict[str, list[RecordedUtterance]]:
     """Return the utterances of the parts "train", "heldout" and maybe "test". Raises DataError for unusable data.
 
@@ -58,24 +80,35 @@ def find(
     """
     if heldout and fraction:
         raise DataError("--heldout and --heldout-fraction exclude each other")
-    corpus = _Corpus(train, columns, rules, whole=bool(heldout or fraction))
+    corpus = _Corpus(train, columns, rules, command, whole=bool(heldout or fraction))
     training = corpus.first_of(["train"])
     if heldout:
-        held = _Corpus(heldout, columns, rules, whole=True).first_of(splits.HELD_OUT)
+        held = read_split(heldout, splits.HELD_OUT, columns, rules, command)
         if held[0].split not in splits.HELD_OUT:
             held = [replace(spoken, split=split_of_heldout(heldout)) for spoken in held]
     else:
         held = [] if fraction else next(filter(None, map(corpus.split, splits.HELD_OUT)), [])
     if not held:
-        training, held = _hold_out(training, fraction or splits.FRACTION, train)
+        training, held = _hold_out(training, fraction or splits.FRACTION, train, command)
     parts = {"train": training, "heldout": held}
     try:
         if held[0].split != "test" and (test := corpus.split("test")) and test != training:
             check_audio({"test": test})
             parts["test"] = test
     except DataError as problem:  # training does not need it
-        say(f"warning: the test split is not prepared: {problem}")
+        command.say(f"warning: the test split is not prepared: {problem}")
     return parts
+
+
+def read_split(
+    data: Path, names: Sequence[str], columns: Chosen | None, rules: Rules, command: Command, whole: bool = True
+) -> list[RecordedUtterance]:
+    """Return the first of these splits that a corpus has, or all of one without splits. Raises DataError.
+
+    Args:
+        whole: Read all of LibriSpeech or Speech Commands, as if it had no splits.
+    """
+    return _Corpus(data, columns, rules, command, whole).first_of(names)
 
 
 def split_of_heldout(heldout: Path) -> str:
@@ -83,9 +116,9 @@ def split_of_heldout(heldout: Path) -> str:
     return "test" if splits.named_in(heldout.absolute().name) == "test" else "valid"
 
 
-def read(folder: Path) -> list[RecordedUtterance]:
+def read(folder: Path, command: Command = PREPARE) -> list[RecordedUtterance]:
     """Return the utterances of a folder that has no manifest. Raises DataError for an unknown layout."""
-    utterances = _without_manifest(folder)
+    utterances = _without_manifest(folder, command)
     if not utterances:
         raise DataError(f"{folder} has an unknown layout, or no utterances: it should hold {LAYOUTS}")
     return utterances
@@ -98,10 +131,11 @@ class _Corpus:
         whole: Read all of LibriSpeech or Speech Commands, as if it had no splits.
     """
 
-    def __init__(self, data: Path, columns: Chosen | None, rules: Rules, whole: bool = False) -> None:
+    def __init__(self, data: Path, columns: Chosen | None, rules: Rules, command: Command, whole: bool) -> None:
         if not data.exists():
             raise DataError(f"{data} is not a folder or a manifest")
         self.data = data
+        self.command = command
         self.root = data.parent if data.is_file() else data
         self.has_lists = not whole and (data / "validation_list.txt").is_file()
         self.folders: list[Path] = []
@@ -114,10 +148,10 @@ class _Corpus:
         if not is_librispeech:
             listing = Listing(self.root, (*AUDIO, *OTHER_AUDIO))
             given = [data] if data.is_file() else None
-            named = Columns(COLUMNS, "text", "--{}-column NAME", columns or {})
-            self.manifests = Manifests(listing, named, given, CHOICE, rules=rules)
+            named = Columns(COLUMNS, "text", command.column_option, columns or {})
+            self.manifests = Manifests(listing, named, given, command.choice, rules=rules)
             for line in self.manifests.remarks:
-                say(line)
+                command.say(line)
 
     def split(self, name: str) -> list[RecordedUtterance]:
         """Return the utterances of a split, or none if it is missing or has no transcripts."""
@@ -125,18 +159,21 @@ class _Corpus:
 
     def _read(self, name: str) -> list[RecordedUtterance]:
         if self.has_lists:
-            return _reported(speech_commands(self.data).get(name, []), f"{self.data} (Speech Commands, {name})")
+            return _reported(speech_commands(self.data).get(name, []), f"{self.data} (Speech Commands, {name})", self.command)
         found = self._from_tables([name, ""] if name == "train" else [name])
         if found:
             return found
         folder = splits.folder_of(name, self.folders)
-        found = _without_manifest(folder) if folder else []
+        found = _without_manifest(folder, self.command) if folder else []
         if folder and not found and name != "train":
-            say(not_read(f"{folder}, which has no transcripts and is left for prediction", CHOICE))
+            self._warn_of_unread(f"{folder}, which has no transcripts and is left for prediction")
         others = [path for path in self.folders if splits.named_in(path.name) == name and path != folder]
         if others:
-            say(not_read(abridged(others), CHOICE))
+            self._warn_of_unread(abridged(others))
         return found
+
+    def _warn_of_unread(self, what: str) -> None:
+        self.command.say(not_read(what, self.command.choice))
 
     def first_of(self, names: Sequence[str]) -> list[RecordedUtterance]:
         """Return the first of these splits that exists, or all utterances if there are no splits."""
@@ -146,18 +183,19 @@ class _Corpus:
             found = self._from_tables(["", *named])
         others = sorted(named | {path.name for path in self.folders})
         if not found and not others and not self.has_lists:
-            found = _without_manifest(self.data)
+            found = _without_manifest(self.data, self.command)
         for problem in self.manifests.problems[:3] if self.manifests else ():
             if not found:
                 raise DataError(problem)
-            say(not_read(problem, CHOICE))
+            self._warn_of_unread(problem)
         unknown = sorted(named - {*splits.SPELLINGS})
         if found and unknown and len(named) > 1:
-            say(not_read(f"the splits {abridged(unknown)}", "--split-column '' reads all rows"))
+            option = self.command.column_option.format("split").replace("NAME", "''")
+            self.command.say(not_read(f"the splits {abridged(unknown)}", f"{option} reads all rows"))
         if not found and (others or self.has_lists):
             problem = f"{self.data} has no {names[0]} split with transcripts"
             raise DataError(f"{problem}: pass the folder or manifest of another ({abridged(others)})")
-        return found or read(self.data)
+        return found or read(self.data, self.command)
 
     def _from_tables(self, names: Sequence[str]) -> list[RecordedUtterance]:
         parts = [rows for name in names for rows in self.manifests.rows(name)] if self.manifests else []
@@ -165,29 +203,29 @@ class _Corpus:
         tables = abridged([rows.table.path for rows in parts], 2)
         if parts and not utterances and names[0] != "test":
             raise DataError(f"{tables}: the column {parts[0].table.columns['text']} has no transcripts")
-        return _reported(sorted(utterances, key=lambda spoken: spoken.name), f"{tables} (manifest)")
+        return _reported(sorted(utterances, key=lambda spoken: spoken.name), f"{tables} (manifest)", self.command)
 
 
-def _without_manifest(folder: Path) -> list[RecordedUtterance]:
+def _without_manifest(folder: Path, command: Command) -> list[RecordedUtterance]:
     if (folder / "text").is_file():
-        return _reported(kaldi_style(folder), f"{folder} (Kaldi style)")
+        return _reported(kaldi_style(folder), f"{folder} (Kaldi style)", command)
     if any(below(folder, "**/*.trans.txt")):
-        return _reported(librispeech(folder), f"{folder} (LibriSpeech)")
+        return _reported(librispeech(folder), f"{folder} (LibriSpeech)", command)
     if (folder / "validation_list.txt").is_file():
         parts = speech_commands(folder)
-        return _reported(parts["train"] + parts["valid"], f"{folder} (Speech Commands)")
-    return _reported(with_transcripts(folder), f"{folder} (a transcript beside each recording)")
+        return _reported(parts["train"] + parts["valid"], f"{folder} (Speech Commands)", command)
+    return _reported(with_transcripts(folder), f"{folder} (a transcript beside each recording)", command)
 
 
-def _reported(utterances: list[RecordedUtterance], source: str) -> list[RecordedUtterance]:
+def _reported(utterances: list[RecordedUtterance], source: str, command: Command) -> list[RecordedUtterance]:
     if utterances:
         speakers = {spoken.speaker for spoken in utterances}
-        say(f"found {len(utterances):,} utterances of {len(speakers):,} speakers in {source}")
+        command.say(f"found {len(utterances):,} utterances of {len(speakers):,} speakers in {source}")
     return utterances
 
 
 def _hold_out(
-    utterances: list[RecordedUtterance], fraction: float, data: Path
+    utterances: list[RecordedUtterance], fraction: float, data: Path, command: Command
 ) -> tuple[list[RecordedUtterance], list[RecordedUtterance]]:
     """Split by speaker, or by utterance if there is only one speaker."""
     groups = [spoken.speaker.encode() for spoken in utterances]
@@ -205,14 +243,15 @@ def _hold_out(
     parts: tuple[list[RecordedUtterance], list[RecordedUtterance]] = [], []
     for spoken, group in zip(utterances, groups, strict=True):
         parts[group in held].append(spoken)
-    say(f"holding out {len(held):,} of {len(sizes):,} {kind}: {len(parts[1]) / len(groups):.0%} of the utterances")
+    share = len(parts[1]) / len(groups)
+    command.say(f"holding out {len(held):,} of {len(sizes):,} {kind}: {share:.0%} of the utterances")
     return parts
 
 
 def earlier_split(folder: Path, fraction: float) -> dict[str, list[RecordedUtterance]]:
     """Return the parts by a threshold on the speakers' checksums, to finish a preparation that began with these."""
     parts: dict[str, list[RecordedUtterance]] = {"train": [], "heldout": []}
-    for spoken in _without_manifest(folder):
+    for spoken in _without_manifest(folder, PREPARE):
         parts["heldout" if zlib.crc32(spoken.speaker.encode()) < fraction * 2**32 else "train"].append(spoken)
     return parts
 

@@ -1,7 +1,9 @@
-"""Speech features: log-mel energies, deltas, and mean and variance normalization for each speaker."""
+"""Read audio, and compute speech features: log-mel energies, deltas, and mean and variance normalization for each speaker."""
 
+import re
 import sys
 from collections.abc import Iterator
+from contextlib import contextmanager
 from io import BytesIO
 from itertools import chain, pairwise
 from pathlib import Path
@@ -23,6 +25,9 @@ MAX_FLOAT_PEAK = 100  # floats beyond it have the range of 16-bit samples, as Sc
 MIN_INT32_PEAK = 2**-16  # 32-bit integers that never exceed it have the range of 16-bit samples
 OVERSHOOT = 0.5  # seconds by which a segment may extend past the end of its recording, as in Kaldi
 USUAL_RATES = range(4_000, 400_000)
+# libsndfile reads what is left of a truncated WAV or AIFF, and only notes this in its log
+SIZE_MISMATCH = re.compile(r"^ *(data|SSND) : (?P<announced>\d+) \(should be (?P<present>\d+)\)", re.MULTILINE)
+UNKNOWN_SIZE = 0x7F000000  # programs that write to a pipe announce at least so many bytes
 FRAME_SECONDS = 0.025  # length of a frame; a new one begins every 10 ms
 
 
@@ -32,31 +37,79 @@ def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
 
     Raises DataError for a file that cannot be read, or that ends before the excerpt.
     """
+    peaks = [0.0]
+    with _opened(path, excerpt) as file:
+        sound = np.concatenate([np.empty(0, np.float32), *_decoded(file, rate, excerpt, peaks)])
+        _check_contents(path, excerpt, len(sound) / rate, peaks)
+        sound *= _scale(file, max(peaks))
+    return sound
+
+
+def read_blocks(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> Iterator[np.ndarray]:
+    """Yield what `read_audio` returns in consecutive blocks, so that a recording of any length needs little memory.
+
+    The file is read twice. The first pass finds its range, and raises any DataError before a block is yielded.
+    """
+    peaks = [0.0]
+    with _opened(path, excerpt) as file:
+        samples = sum(map(len, _blocks(file, excerpt, peaks)))
+        _check_contents(path, excerpt, samples / file.samplerate, peaks)
+        scale = _scale(file, max(peaks))
+    with _opened(path, excerpt) as file:
+        for block in _decoded(file, rate, excerpt, peaks):
+            yield scale * block
+
+
+def duration(path: Path, excerpt: Excerpt = WHOLE) -> float:
+    """Return the seconds of an excerpt by the file's header. Raises DataError if it is damaged, or was cut short."""
+    with _opened(path, excerpt) as file:
+        seconds = file.frames / file.samplerate
+        mismatch = SIZE_MISMATCH.search(file.extra_info)
+    if excerpt.end is not None:
+        seconds = min(seconds, excerpt.end)
+    elif mismatch and int(mismatch["present"]) < int(mismatch["announced"]) < UNKNOWN_SIZE:
+        raise DataError(f"{path} is cut short: its header announces more than these {seconds:.1f} s")
+    seconds = max(seconds - excerpt.begin, 0)
+    _check_contents(path, excerpt, seconds, peaks=[])
+    return seconds
+
+
+@contextmanager
+def _opened(path: Path, excerpt: Excerpt) -> Iterator[soundfile.SoundFile]:
+    """Raise DataError if the file cannot be opened, or if reading it fails inside the block."""
     if not path.exists():
         raise DataError(f"{path} does not exist")
-    peaks = [0.0]
     try:
         with soundfile.SoundFile(_source(path, excerpt)) as file:
             if file.samplerate not in USUAL_RATES:  # resampling from other rates may take minutes
                 raise DataError(f"{path} has {file.samplerate:,} samples per second: its header is damaged")
             if 1 < file.channels < (excerpt.channel or 0):
                 raise DataError(f"{path} has {file.channels} channels, not {excerpt.channel}")
-            subtype = file.subtype
-            between = excerpt.rate or file.samplerate
-            blocks = _resampled_blocks(_blocks(file, excerpt, peaks), file.samplerate, between)
-            sound = np.concatenate([np.empty(0, np.float32), *_resampled_blocks(blocks, between, rate)])
+            yield file
     except (OSError, RuntimeError, TypeError) as error:  # soundfile's own errors are RuntimeErrors
         raise DataError(f"{path} is damaged or not an audio file ({error})") from error
-    if excerpt.end is not None and len(sound) < (excerpt.end - excerpt.begin - OVERSHOOT) * rate:
+
+
+def _decoded(file: soundfile.SoundFile, rate: int, excerpt: Excerpt, peaks: list[float]) -> Iterator[np.ndarray]:
+    between = excerpt.rate or file.samplerate
+    blocks = _resampled_blocks(_blocks(file, excerpt, peaks), file.samplerate, between)
+    return _resampled_blocks(blocks, between, rate)
+
+
+def _check_contents(path: Path, excerpt: Excerpt, seconds: float, peaks: list[float]) -> None:
+    if excerpt.end is not None and seconds < excerpt.end - excerpt.begin - OVERSHOOT:
         raise DataError(f"{path} ends before its segment from {excerpt.begin:g} to {excerpt.end:g} s")
-    if not np.isfinite(sound).all():
+    if not np.isfinite(peaks).all():
         raise DataError(f"{path} has samples that are not finite numbers")
-    peak = max(peaks)
+
+
+def _scale(file: soundfile.SoundFile, peak: float) -> float:
+    """Return the factor that brings the samples of a file into [-1, 1]."""
     if peak > MAX_FLOAT_PEAK:
-        sound /= 2**15
-    elif subtype == "PCM_32" and peak <= MIN_INT32_PEAK:
-        sound *= 2**16
-    return sound
+        return 2**-15
+    if file.subtype == "PCM_32" and peak <= MIN_INT32_PEAK:
+        return 2**16
+    return 1
 
 
 def _blocks(file: soundfile.SoundFile, excerpt: Excerpt, peaks: list[float]) -> Iterator[np.ndarray]:

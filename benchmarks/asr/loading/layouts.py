@@ -14,6 +14,7 @@ Manifests           the rows that `common.manifests` has read
 
 import os
 import re
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -44,7 +45,9 @@ class RecordedUtterance:
     """A recorded utterance: speaker, words, the audio file (None: there is none), and the excerpt of it.
 
     Attributes:
+        words: In lower case, as the aligner needs them.
         split: The split of the corpus that it is from.
+        text: The transcript with its case, and with single spaces.
     """
 
     name: str
@@ -53,6 +56,15 @@ class RecordedUtterance:
     audio: Path | None
     excerpt: Excerpt = field(default=WHOLE, repr=False)
     split: str = field(default="train", repr=False, compare=False)
+    text: str = field(default="", repr=False, compare=False)
+
+
+def _utterance(
+    name: str, speaker: str, transcript: str, audio: Path | None, excerpt: Excerpt = WHOLE
+) -> RecordedUtterance:
+    text = " ".join(normalize_name(transcript).split())
+    words = tuple(map(sys.intern, text.lower().split()))  # a large corpus repeats its words millions of times
+    return RecordedUtterance(name, speaker, words, audio, excerpt, text=text)
 
 
 def kaldi_style(folder: Path) -> list[RecordedUtterance]:
@@ -72,7 +84,7 @@ def kaldi_style(folder: Path) -> list[RecordedUtterance]:
     unlisted = transcripts.keys() - recordings.keys()
     sounds = recordings | {name: (folder / name, WHOLE) for name in unlisted if (folder / name).is_file()}
     return [
-        RecordedUtterance(name, speakers[name], _words(text), *sounds.get(name, NONE))
+        _utterance(name, speakers[name], text, *sounds.get(name, NONE))
         for name, text in sorted(transcripts.items())
     ]
 
@@ -137,7 +149,7 @@ def librispeech(folder: Path) -> list[RecordedUtterance]:
         for name, text in read_table(transcripts).items():
             files = (transcripts.parent / f"{name}{suffix}" for suffix in (".flac", *sorted(AUDIO)))
             audio = next((file for file in files if file.exists()), None)
-            utterances.append(RecordedUtterance(name, name.partition("-")[0], _words(text), audio))
+            utterances.append(_utterance(name, name.partition("-")[0], text, audio))
     return utterances
 
 
@@ -153,7 +165,7 @@ def speech_commands(folder: Path) -> dict[str, list[RecordedUtterance]]:
             part = "valid"
         else:
             part = "train"
-        parts[part].append(RecordedUtterance(name, audio.name.partition("_nohash_")[0], (word.lower(),), audio))
+        parts[part].append(_utterance(name, audio.name.partition("_nohash_")[0], word, audio))
     return parts
 
 
@@ -168,7 +180,7 @@ def with_transcripts(folder: Path) -> list[RecordedUtterance]:
     for stem, name in sorted(recordings.items()):
         beside = (f"{start}{end}".lower() for start in (stem, name) for end in TRANSCRIPTS)
         text = next((text_files.read(texts[key]) for key in beside if key in texts), "")
-        utterances.append(RecordedUtterance(stem, stem.split("/")[shared], _words(text), files[name]))
+        utterances.append(_utterance(stem, stem.split("/")[shared], text, files[name]))
     return utterances if any(spoken.words for spoken in utterances) else []
 
 
@@ -182,7 +194,7 @@ def from_rows(root: Path, rows: Rows) -> list[RecordedUtterance]:
         excerpt = excerpt_of(cells, f"{rows.table.path}, {file}") if has_offsets else WHOLE
         name = f"{recording}@{excerpt.begin:.3f}" if has_offsets else recording
         speaker = normalize_name(cells.get("speaker") or recording)
-        spoken = RecordedUtterance(name, speaker, _words(cells["text"]), root / file if file else None, excerpt)
+        spoken = _utterance(name, speaker, cells["text"], root / file if file else None, excerpt)
         if utterances.setdefault((file or str(row), excerpt), spoken).words != spoken.words:
             advice = "if they are parts of it, give the columns offset and duration, in seconds"
             raise DataError(f"{rows.table.path} has two transcripts for {name}: {advice}")
@@ -196,10 +208,6 @@ def excerpt_of(cells: dict[str, str], place: str) -> Excerpt:
         raise DataError(f"{place}: {wrong[0]} is not a time in seconds")
     begin, duration, end = (float(time.replace(",", ".")) for time in times)
     return Excerpt(begin=begin, end=end or (begin + duration if duration else None))
-
-
-def _words(text: str) -> tuple[str, ...]:
-    return tuple(normalize_name(text).lower().split())
 
 
 def below(folder: Path, pattern: str) -> Iterator[Path]:

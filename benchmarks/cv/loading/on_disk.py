@@ -14,14 +14,13 @@ from typing import NamedTuple
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import Dataset
 
-from benchmarks.common.workers import worker_context
+from benchmarks.common.workers import Workers
 from benchmarks.cv.loading.image_files import ImageFiles
 from benchmarks.cv.loading.images import BatchRequest, Images
 from benchmarks.cv.loading.views import Views
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.system.processes import sparing_children
 
 log = logging.getLogger(__name__)
 
@@ -84,40 +83,20 @@ class Decoder(Dataset):
 
 
 class OnDiskImages(Images):
-    """The `views` of image files, decoded ahead of time by `workers` processes.
-
-    Args:
-        workers: With 0 the learner decodes the images itself, when they are needed.
-        ahead: The batches that each worker prefetches.
-        pin: Put batches into pinned memory, from which copies to a GPU overlap computation.
-    """
+    """The `views` of image files, which `Workers` decode ahead of time. The other arguments are theirs."""
 
     def __init__(self, files: ImageFiles, views: Views, workers: int, ahead: int = 2, pin: bool = False) -> None:
         self.labels = files.labels
         self.augmentation = views
         self.decoder = Decoder(files, views)
-        self.workers = workers
-        self.ahead = ahead
-        self.pin = pin
-        # Loaders are kept, so that their workers live on from one evaluation to the next
-        self._idle: list[tuple[DataLoader, _BatchRequests]] = []
+        self.workers = Workers(workers, ahead, pin)
         self._logged: set[str] = set()
 
     def batches(self, requests: Iterable[BatchRequest]) -> Iterator[Batch]:
         """Yield batches, as `Images.batches` does. Raises DataError if images cannot be decoded any more, and
         RuntimeError if a worker has died."""
-        if not self.workers:
-            yield from map(self._checked, map(self.decoder.__getitem__, requests))
-            return
-        loader, sampler = self._idle.pop() if self._idle else self._make_loader()
-        sampler.requests = requests
-        try:
-            with sparing_children():
-                batches = iter(loader)
-            yield from map(self._checked, batches)
-        except (OSError, EOFError) as error:  # a worker died while sending; other deaths raise RuntimeError
-            raise RuntimeError(f"a DataLoader worker exited unexpectedly while it sent a batch ({error})") from error
-        self._idle.append((loader, sampler))
+        for prepared in self.workers.map(self.decoder, requests):
+            yield self._checked(prepared)
 
     def _checked(self, prepared: DecodedBatch | DataError) -> Batch:
         if isinstance(prepared, DataError):
@@ -127,27 +106,3 @@ class OnDiskImages(Images):
                 log.warning(line)
                 self._logged.add(line)
         return prepared.pixels, prepared.labels
-
-    def _make_loader(self) -> tuple[DataLoader, _BatchRequests]:
-        sampler = _BatchRequests()
-        loader: DataLoader = DataLoader(
-            self.decoder,
-            batch_size=None,  # a request is a whole batch
-            sampler=sampler,
-            num_workers=self.workers,
-            prefetch_factor=self.ahead,
-            multiprocessing_context=worker_context(),
-            persistent_workers=True,
-            pin_memory=self.pin,
-            generator=torch.Generator(),  # without one it would draw from the learner's generator at every start
-        )
-        return loader, sampler
-
-
-class _BatchRequests:
-    """A sampler that can be refilled: a DataLoader's sampler cannot be replaced."""
-
-    requests: Iterable[BatchRequest] = ()
-
-    def __iter__(self) -> Iterator[BatchRequest]:
-        return iter(self.requests)
