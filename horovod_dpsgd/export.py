@@ -36,7 +36,7 @@ def main() -> None:
     p.add_argument("output", type=Path, metavar="FILE_OR_FOLDER", help="a .safetensors or .pt file, or a folder")
     which = p.add_mutually_exclusive_group()
     which.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
-    which.add_argument("--best", action="store_true", help="export the evaluated model with the lowest held-out loss")
+    which.add_argument("--best", action="store_true", help="export the model with the best held-out score")
     p.add_argument("--strip-compile-prefix", action="store_true", help="remove torch.compile's _orig_mod from the keys")
     args = p.parse_args()
     with exit_on_user_error(p.prog):

@@ -13,10 +13,8 @@ from torch import nn
 
 from benchmarks.asr import decoding
 from benchmarks.asr.exporting import TRANSITIONS
-from benchmarks.asr.loading.commands import WHOLE
-from benchmarks.asr.loading.corpora import COLUMNS
+from benchmarks.asr.loading import requested
 from benchmarks.asr.loading.kaldi import KaldiPart, Stream
-from benchmarks.asr.loading.layouts import AUDIO, OTHER_AUDIO, TIMES, excerpt_of
 from benchmarks.asr.loading.prepared import Prepared, load_array
 from benchmarks.asr.loading.writing import UnusableUtterance
 from benchmarks.asr.model import AcousticModel
@@ -24,9 +22,9 @@ from benchmarks.asr.phones import phone_states_of_senones, phones_of
 from benchmarks.asr.recognizer import PhoneRecognizer
 from benchmarks.asr.speech_task import Dimensions, SpeechTask, own_network
 from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
-from benchmarks.asr.tasks import TASKS
+from benchmarks.asr.tasks import FRAME_TASKS
+from benchmarks.asr.whisper_inference import WhisperModel
 from benchmarks.common import inputs
-from benchmarks.common.loading.tables import as_text
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
 from horovod_dpsgd.errors import DataError, UserError
@@ -114,11 +112,8 @@ class SpeechModel(TrainedModel):
 
     def _recognize(self, request: Request) -> Iterator[Prediction]:
         recognizer = self._make_recognizer()
-        usual = {role: COLUMNS[role] for role in ("file", *TIMES)}
-        for sample in inputs.samples(request, (*AUDIO, *OTHER_AUDIO), usual):
-            times = {role: as_text(sample.cells.get(sample.columns.get(role, role))) for role in TIMES}
+        for sample, excerpt in requested.recordings(request):
             try:
-                excerpt = excerpt_of(times, sample.name) if times["offset"] or "offset" in sample.columns else WHOLE
                 phones = " ".join(recognizer.recognize_file(sample.path, excerpt))
             except DataError as problem:
                 request.skip(str(problem))
@@ -190,4 +185,4 @@ class SpeechModel(TrainedModel):
         return task
 
 
-MODELS = dict.fromkeys(TASKS, SpeechModel)
+MODELS = {**dict.fromkeys(FRAME_TASKS, SpeechModel), "whisper": WhisperModel}

@@ -1,4 +1,4 @@
-"""Cut a recording at its pauses. Training saw single utterances, normalized without their silent ends."""
+"""Find the pauses of a recording by its log-mel energies, and cut it there into pieces that a model can take."""
 
 from collections.abc import Iterator
 
@@ -9,6 +9,11 @@ SHORTEST = 51  # frames of a pause
 SMOOTHED = 5  # frames over which the level is averaged
 STEADY = 6.0  # dB by which the level varies at most in a pause. Syllables vary more, even those of a quiet speaker
 QUIET = 15.0  # dB by which a pause is below the loudest frames at least, unlike a long vowel
+BANDS = 8  # in which the noise is measured separately, so that speech need not be louder than a hum or a hiss
+SYLLABLE = 11  # frames over which the level of a band is averaged
+NOISE_PERCENTILE = 10  # of these levels
+ABOVE_NOISE = 7.0  # dB, which a band of steady noise does not reach for as long as a syllable
+DECIBELS = 10 / np.log(10)  # in a unit of log-mel energy
 
 
 def digital_silence(mels: np.ndarray) -> np.ndarray:
@@ -18,10 +23,29 @@ def digital_silence(mels: np.ndarray) -> np.ndarray:
 
 def by_level(mels: np.ndarray) -> np.ndarray:
     """Return which frames [T, bins] lie in a long stretch of a low and steady level."""
-    levels = _windows(10 / np.log(10) * mels.mean(1), SMOOTHED).mean(1)
+    levels = _windows(DECIBELS * mels.mean(1), SMOOTHED).mean(1)
     around = _windows(levels, SHORTEST)
     centers = (np.ptp(around, axis=1) < STEADY) & (levels < levels.max() - QUIET)
     return np.any(_windows(centers, SHORTEST), axis=1)
+
+
+def above_noise(mels: np.ndarray) -> np.ndarray:
+    """Return which frames [T, bins] stand out from the steady noise. None do in silence, however loud its noise is."""
+    is_audible = ~digital_silence(mels)
+    stands_out = np.zeros(len(mels), bool)
+    if is_audible.any():
+        bands = DECIBELS * mels[is_audible].reshape(is_audible.sum(), BANDS, -1).mean(2)
+        for band in bands.T:
+            levels = _windows(band, SYLLABLE).mean(1)
+            stands_out[is_audible] |= levels > np.percentile(levels, NOISE_PERCENTILE) + ABOVE_NOISE
+    return stands_out
+
+
+def quietest(mels: np.ndarray) -> int:
+    """Return the frame in the middle of the quietest stretch, which is as long as a pause if there is one."""
+    levels = mels.mean(1)
+    # The long average prefers a pause to the stop of a consonant, and the short one finds a gap if there is no pause
+    return int(np.argmin(_windows(levels, SHORTEST).mean(1) + _windows(levels, SYLLABLE).mean(1)))
 
 
 def between(silence: np.ndarray, margin: int) -> Iterator[slice]:

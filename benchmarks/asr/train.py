@@ -1,14 +1,16 @@
-"""Train an acoustic model with one of the distributed algorithms.
+"""Fine-tune Whisper, or train an acoustic model, with one of the distributed algorithms.
 
+    mpirun -np 2 python benchmarks/asr/train.py --recipe fine-tune-whisper --data-dir RECORDINGS
     mpirun -np 16 --oversubscribe python benchmarks/asr/train.py --recipe speech-cpu --algo dpsgd --data-dir PREPARED
     horovodrun -np 16 -H host1:8,host2:8 python benchmarks/asr/train.py --recipe swb300 --algo dpsgd --data-dir PREPARED
 
 PREPARED is made by benchmarks/asr/prepare.py. With no recipe, speech-cpu.
 
 Tasks (--set task=NAME):
-    speech (any prepared corpus), swb300, swb2000
+    whisper (recordings and transcripts), speech (any prepared corpus), swb300, swb2000
 
 Models (--set model=NAME):
+    hf:NAME_OR_FOLDER, a Whisper (docs/whisper.md);
     bilstm, whose size is set by model_options.layers, cells and bottleneck;
     your own: FILE.py:NAME (docs/own-models.md)
 """

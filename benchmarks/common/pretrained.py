@@ -51,6 +51,14 @@ def read_model(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
     return model
 
 
+def save_config(model: nn.Module, config: PretrainedConfig, folder: Path) -> dict[str, str]:
+    """Write the config.json of a whole model. Return the names of its exported weights, as `Task.save_config` does."""
+    config.architectures = [type(model).__name__]
+    config.save_pretrained(folder)
+    tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
+    return {key: key for key in model.state_dict() if key not in tied}
+
+
 def saved_config(folder: Path) -> PretrainedConfig:
     return read("AutoConfig", str(folder), may_fetch=False, trust_remote_code=False)
 

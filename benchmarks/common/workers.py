@@ -15,7 +15,8 @@ from horovod_dpsgd.job import hardware
 from horovod_dpsgd.system import cgroups, machine
 from horovod_dpsgd.system.processes import environment_local_size, sparing_children
 
-SLOW_IMPORTS = ("torch.utils.data", "torchvision.transforms.v2")
+WHISPER_FEATURES = "transformers.models.whisper.feature_extraction_whisper"
+SLOW_IMPORTS = ("torch.utils.data", "torchvision.transforms.v2", WHISPER_FEATURES)
 MAX_WORKERS = 16
 WORKER_BYTES = 300 * 2**20  # a worker's own memory, with one decoded photo
 MEMORY_SHARE = 0.25  # of a rank's free memory for one loader. Training and evaluation have one each

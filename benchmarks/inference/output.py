@@ -19,7 +19,11 @@ from horovod_dpsgd.system.text_files import spreadsheet_text
 FORMATS = (".json", ".jsonl", ".csv")
 CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 RUN_FILES = ("result.json", "metrics.jsonl")
-OF_EVALUATE = re.compile(rb'{"run": ".*", "step": |group,(samples,)?loss,|\x89PNG.*Software\0Matplotlib', re.DOTALL)
+OF_EVALUATE = re.compile(
+    rb'{"run": ".*", "step": |group,(samples,)?loss,|name,reference,hypothesis,normalized_reference,'
+    rb"|\x89PNG.*Software\0Matplotlib",
+    re.DOTALL,
+)
 
 
 def check(path: Path | None, formats: Collection[str] = FORMATS, inputs: Iterable[Path] = ()) -> None:

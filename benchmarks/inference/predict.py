@@ -4,6 +4,7 @@
     horovod-dpsgd predict RUN reviews.csv                      a text classifier: the same for each row, or --prompt
     horovod-dpsgd predict RUN --prompt "Once upon a time"      a language model continues it, a chat model answers
     horovod-dpsgd predict RUN recording.wav                    speech: phones
+    horovod-dpsgd predict RUN meeting.wav                      Whisper: the text of a recording of any length
     horovod-dpsgd predict RUN feats.scp --output scores.ark    speech: log-likelihoods for Kaldi's decoders
 
 A table may list images or recordings, or hold them. Its columns, such as ids, are copied to --output. A file or row

@@ -18,9 +18,10 @@ from horovod_dpsgd.training.task import Score, Task
 
 Advance = Callable[[int], object]  # is called with the number of samples of each batch
 
-# Scores are summed in a table, which one all-reduce can add up. Its first row is of all samples, and each of the task's
-# groups has another. These are its columns. Groups have no other errors.
-LOSS, ERRORS, SAMPLES, OTHER_ERRORS = range(4)
+# Scores are summed in a table, which one all-reduce can add up. Its first row is of all samples, each of the task's
+# groups has another, and then each of its other errors. These are its columns.
+COLUMNS = LOSS, SAMPLES, ERRORS, ERRORS_AMONG = range(4)
+Row = tuple[float, float, float, float]
 
 
 @dataclass(frozen=True)
@@ -117,28 +118,34 @@ def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, adv
     sums = _no_scores(task)
     for batch in scored_batches(task, task.shard_batches(part, shard, shards), device):
         score = task.score(model, batch)
-        rows = [_row(each) for each in (score, *score.groups)]
-        sums[:, :OTHER_ERRORS] += torch.tensor(rows, dtype=torch.float64)
-        sums[0, OTHER_ERRORS:] += torch.tensor(score.other_errors, dtype=torch.float64)
+        first_other = 1 + len(task.groups)
+        sums[:first_other] += sums.new_tensor([_row(each) for each in (score, *score.groups)])
+        sums[first_other:] += sums.new_tensor(_other_rows(score)).view(-1, len(COLUMNS))
         advance(count_samples(batch))
     model.train(was_training)
     return sums
 
 
-def _row(score: Score) -> tuple[float, float, float]:
+def _row(score: Score) -> Row:
     errors = math.nan if score.errors is None else score.errors
-    return score.loss, errors, score.samples
+    among = score.errors_among[0] if score.errors_among else score.samples
+    return score.loss, score.samples, errors, among
+
+
+def _other_rows(score: Score) -> list[Row]:
+    totals = score.errors_among[1:] or [score.samples] * len(score.other_errors)
+    return [(0, 0, errors, among) for errors, among in zip(score.other_errors, totals, strict=True)]
 
 
 def _no_scores(task: Task) -> Tensor:
-    return torch.zeros(1 + len(task.groups), OTHER_ERRORS + len(task.other_errors), dtype=torch.float64)
+    return torch.zeros(1 + len(task.groups) + len(task.other_errors), len(COLUMNS), dtype=torch.float64)
 
 
 def _mean(sums: Tensor, task: Task) -> Heldout:
     """Divide the sums by the numbers of samples; a group without samples gets NaN."""
     losses = (sums[:, LOSS] / sums[:, SAMPLES]).tolist()
-    error_percents = (100 * sums[:, ERRORS] / sums[:, SAMPLES]).tolist()
-    other_percents = (100 * sums[0, OTHER_ERRORS:] / sums[0, SAMPLES]).tolist()
-    groups = {name: Heldout(losses[row], error_percents[row]) for row, name in enumerate(task.groups, start=1)}
-    others = {f"{name}_error_percent": other_percents[column] for column, name in enumerate(task.other_errors)}
-    return Heldout(losses[0], error_percents[0], groups, others)
+    percents = (100 * sums[:, ERRORS] / sums[:, ERRORS_AMONG]).tolist()
+    groups = {name: Heldout(losses[row], percents[row]) for row, name in enumerate(task.groups, start=1)}
+    other_rows = enumerate(task.other_errors, start=1 + len(groups))
+    others = {f"{name}_error_percent": percents[row] for row, name in other_rows}
+    return Heldout(losses[0], percents[0], groups, others)

@@ -1,5 +1,6 @@
 """Run the training loop, which is the same for all tasks, all algorithms and all kinds of job."""
 
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +11,7 @@ from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.training import coordinators, messages
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.evaluation import Heldout
+from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together
 from horovod_dpsgd.training.result import epochs_of, outcome_of, resources_of
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import initial_model
@@ -77,6 +78,8 @@ class Trainer:
         with coordinator.running():
             state.begin()
             state.log.say(messages.plan(state, coordinator))
+            if state.step == 0 and self.task.evaluates_at_start:
+                self._evaluate_initial_model()
             for interval in coordinator.intervals():
                 for step, batch in interval:
                     self._train_step(step, batch)
@@ -130,31 +133,51 @@ class Trainer:
                 state.log.say(line)
                 self._has_advised = True
 
+    @property
+    def _compared_part(self) -> str:
+        """The samples on which all models of a run are compared. Only its result needs the whole held-out set."""
+        return "interim" if self.task.interim_samples else "heldout"
+
+    def _evaluate_initial_model(self) -> None:
+        """Evaluate the weights that all learners begin with. They stay the best if training only harms them."""
+        state = self.state
+        with (
+            timeline.section("evaluating"),
+            self.coordinator.before_first_step() as ranks,
+            self._evaluation_bar(self._compared_part, ranks) as advance,
+        ):
+            heldout = evaluate_together(self.model, self.task, ranks, self._compared_part, advance)
+        state.best.update(state.step, heldout, self.model, self.task)
+        self.coordinator.log_metrics(heldout.metrics())
+        state.log.say(messages.initial_evaluation(state, heldout))
+
     def _evaluate(self, is_final: bool = False) -> Heldout:
         """Evaluate the mean of the learners' models, and keep it if it is the best so far."""
         state = self.state
         self.model.zero_grad()  # makes room for the copy of this learner's own weights
         with timeline.section("evaluating"), self.coordinator.averaged():
-            # The best model is chosen on the same samples throughout. Only the result needs the whole held-out set.
-            part = "interim" if state.task.interim_samples else "heldout"
-            compared = self._score(part)
+            compared = self._score(self._compared_part)
             heldout = compared
-            if is_final and part == "interim":
+            if is_final and self._compared_part == "interim":
                 heldout = self._score("heldout")
-            is_best = state.best.update(state.step, compared, self.model)
+            is_best = state.best.update(state.step, compared, self.model, self.task)
         self.coordinator.log_metrics(heldout.metrics())
-        if not is_final:  # the summary reports the final one
-            state.log.say(messages.evaluation(state, heldout, is_best))
+        # The summary reports the final evaluation, but only `compared` is of the same samples as the initial one
+        if not is_final or (self.task.evaluates_at_start and compared is not heldout):
+            state.log.say(messages.evaluation(state, compared, is_best))
         return heldout
 
     def _score(self, part: str) -> Heldout:
-        """Evaluate the model on "interim" or "heldout", with a progress bar over this rank's shard."""
-        learners = self.state.learners
+        """Evaluate the model on "interim" or "heldout"."""
+        with self._evaluation_bar(part, self.state.learners) as advance:
+            return self.coordinator.evaluate(part, advance)
+
+    def _evaluation_bar(self, part: str, ranks: Learners) -> AbstractContextManager[Advance]:
+        """Show the progress in this rank's shard of a part that these ranks evaluate together."""
         samples = self.task.interim_samples if part == "interim" else self.task.heldout_samples
         if samples:  # a task need not know their number
-            samples = len(range(learners.rank, samples, learners.size))
-        with self.state.log.aside("evaluating", samples, "sample") as advance:
-            return self.coordinator.evaluate(part, advance)
+            samples = len(range(ranks.rank, samples, ranks.size))
+        return self.state.log.aside("evaluating", samples, "sample")
 
     def _finish(self) -> dict[str, Any]:
         """Evaluate the run, which has ended, and write its result."""

@@ -115,6 +115,10 @@ def _how_to_resume(state: RunState) -> str:
     return f"resume with --output {shlex.quote(str(state.folder))} --resume"
 
 
+def initial_evaluation(state: RunState, heldout: Heldout) -> str:
+    return f"before training: {_scores(state.task, heldout.figures(state.task))}"
+
+
 def evaluation(state: RunState, heldout: Heldout, is_best: bool) -> str:
     line = f"step {state.step} of {state.total_steps}: {_scores(state.task, heldout.figures(state.task))}"
     return f"{line} (best so far)" if is_best else line
@@ -192,5 +196,8 @@ def summary(task: Task, result: dict[str, Any]) -> str:
     speed = describe_speed(result["samples_per_second"] or 0, task.tokens_per_sample)
     line = f"{result['task']} {result['algo']}: {end}, {_scores(task, heldout)}, {speed}; {what_was_trained(result)}"
     if best and best["step"] != result["steps"]:
-        line += f"; the best loss was {best['loss']:.4f}, at step {best['step']} (export --best writes that model)"
+        figure = f"loss was {best['loss']:.4f}"
+        for name, value in best.get("chosen_by", {}).items():
+            figure = f"{name} was {value:.2f}"
+        line += f"; the best {figure}, at step {best['step']} (export --best writes that model)"
     return line

@@ -30,6 +30,8 @@ class Score(NamedTuple):
         samples: The number of predictions.
         groups: The same sums for each of `Task.groups`.
         other_errors: The number of errors for each of `Task.other_errors`.
+        errors_among: What `errors`, and then each of `other_errors`, is divided by, if not by `samples`. A loss per
+            token may so stand beside errors per word.
     """
 
     loss: float
@@ -37,6 +39,7 @@ class Score(NamedTuple):
     samples: float
     groups: tuple[Score, ...] = ()
     other_errors: tuple[float, ...] = ()
+    errors_among: tuple[float, ...] = ()
 
     @classmethod
     def of(cls, logits: Tensor, labels: Tensor) -> Score:
@@ -64,6 +67,8 @@ class Task(ABC):
         order: The order of the training samples.
         class_names: The name of each class, by index, if the data have names.
         pretrained: Whether the model starts from pretrained weights.
+        evaluates_at_start: Whether the model is also evaluated before the first step, to show what training gains.
+        best_by: The key of `heldout` in `result.json` whose lowest value chooses `best.pt`. The loss breaks ties.
     """
 
     samples: int
@@ -79,6 +84,8 @@ class Task(ABC):
     order: Order = "random"
     class_names: tuple[str, ...] = ()
     pretrained: bool = False
+    evaluates_at_start: bool = False
+    best_by: str = "loss"
 
     @abstractmethod
     def make_model(self) -> nn.Module:

@@ -83,7 +83,7 @@ def find(
     corpus = _Corpus(train, columns, rules, command, whole=bool(heldout or fraction))
     training = corpus.first_of(["train"])
     if heldout:
-        held = read_split(heldout, splits.HELD_OUT, columns, rules, command)
+        held = _Corpus(heldout, columns, rules, command, whole=True).first_of(splits.HELD_OUT)
         if held[0].split not in splits.HELD_OUT:
             held = [replace(spoken, split=split_of_heldout(heldout)) for spoken in held]
     else:
@@ -100,15 +100,19 @@ def find(
     return parts
 
 
-def read_split(
-    data: Path, names: Sequence[str], columns: Chosen | None, rules: Rules, command: Command, whole: bool = True
-) -> list[RecordedUtterance]:
-    """Return the first of these splits that a corpus has, or all of one without splits. Raises DataError.
+def read_split(data: Path, split: str | None, columns: Chosen, command: Command) -> list[RecordedUtterance]:
+    """Return a split of a corpus. Raises DataError if it has no such split.
 
     Args:
-        whole: Read all of LibriSpeech or Speech Commands, as if it had no splits.
+        split: None for the validation split, else the test split, else all of a corpus without splits.
     """
-    return _Corpus(data, columns, rules, command, whole).first_of(names)
+    corpus = _Corpus(data, columns, CURRENT, command, whole=False)
+    if split is None:
+        return corpus.first_of(splits.HELD_OUT)
+    utterances = corpus.first_of([split]) if split == "train" else corpus.split(split)
+    if not utterances:
+        raise DataError(f"{data} has no {split} split with transcripts")
+    return utterances
 
 
 def split_of_heldout(heldout: Path) -> str:
@@ -159,7 +163,9 @@ class _Corpus:
 
     def _read(self, name: str) -> list[RecordedUtterance]:
         if self.has_lists:
-            return _reported(speech_commands(self.data).get(name, []), f"{self.data} (Speech Commands, {name})", self.command)
+            return _reported(
+                speech_commands(self.data).get(name, []), f"{self.data} (Speech Commands, {name})", self.command
+            )
         found = self._from_tables([name, ""] if name == "train" else [name])
         if found:
             return found

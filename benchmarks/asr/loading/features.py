@@ -1,4 +1,4 @@
-"""Read audio, and compute speech features: log-mel energies, deltas, and mean and variance normalization for each speaker."""
+"""Read audio, and compute speech features: log-mel energies, deltas, and their normalization for each speaker."""
 
 import re
 import sys
@@ -46,18 +46,22 @@ def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
 
 
 def read_blocks(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> Iterator[np.ndarray]:
-    """Yield what `read_audio` returns in consecutive blocks, so that a recording of any length needs little memory.
+    """Return the sound of `read_audio` in consecutive blocks, so that a recording of any length needs little memory.
 
-    The file is read twice. The first pass finds its range, and raises any DataError before a block is yielded.
+    The file is read twice. This call finds the range of its samples, and raises DataError if it is damaged.
     """
     peaks = [0.0]
     with _opened(path, excerpt) as file:
         samples = sum(map(len, _blocks(file, excerpt, peaks)))
         _check_contents(path, excerpt, samples / file.samplerate, peaks)
         scale = _scale(file, max(peaks))
-    with _opened(path, excerpt) as file:
-        for block in _decoded(file, rate, excerpt, peaks):
-            yield scale * block
+
+    def blocks() -> Iterator[np.ndarray]:
+        with _opened(path, excerpt) as file:
+            for block in _decoded(file, rate, excerpt, peaks):
+                yield scale * block
+
+    return blocks()
 
 
 def duration(path: Path, excerpt: Excerpt = WHOLE) -> float:

@@ -84,8 +84,7 @@ def kaldi_style(folder: Path) -> list[RecordedUtterance]:
     unlisted = transcripts.keys() - recordings.keys()
     sounds = recordings | {name: (folder / name, WHOLE) for name in unlisted if (folder / name).is_file()}
     return [
-        _utterance(name, speakers[name], text, *sounds.get(name, NONE))
-        for name, text in sorted(transcripts.items())
+        _utterance(name, speakers[name], text, *sounds.get(name, NONE)) for name, text in sorted(transcripts.items())
     ]
 
 

@@ -22,6 +22,7 @@ PREDICTED = (  # the columns that `predict` writes. Further classes, and the col
     ["file", "class", "probability"],
     ["text", "input", "class", "probability"],
     ["file", "phones"],
+    ["file", "recognized_text"],  # not "text", which is the column of a manifest
     ["input", "prompt", "text", "finish_reason"],
 )
 SIMILAR = 0.5  # share of equal characters above which two texts are spellings of one

@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, cast
 
 import torch
@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.gossip.transports.network_trial import NetworkInUse
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone
@@ -131,6 +132,10 @@ class Coordinator(ABC):
     @abstractmethod
     def averaged(self) -> AbstractContextManager[None]:
         """Inside the block the model holds the mean of the learners' weights."""
+
+    def before_first_step(self) -> AbstractContextManager[Learners]:
+        """Return the context of long work before the first step. It yields the ranks that can share that work."""
+        return nullcontext(self.learners)
 
     @abstractmethod
     def evaluate(self, part: str, advance: Advance) -> Heldout:

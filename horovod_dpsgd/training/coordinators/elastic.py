@@ -11,6 +11,7 @@ import torch
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import ENDING
 from horovod_dpsgd.mixing import refusal
@@ -182,6 +183,12 @@ class ElasticCoordinator(Coordinator):
 
     def averaged(self) -> AbstractContextManager[None]:
         return self.optimizer.averaged()
+
+    @contextmanager
+    def before_first_step(self) -> Iterator[Learners]:
+        # Learners must not meet here: one may join at step 0 when the others have already begun it
+        with self._run.busy():
+            yield self.learners.fixed_group.without_timeout()
 
     def evaluate(self, part: str, advance: Advance) -> Heldout:
         return evaluate_among_living(self.state.model, self.task, self.learners, part, advance)

@@ -1,4 +1,4 @@
-"""Keep the evaluated mean with the lowest held-out loss in RUN/best.pt.
+"""Keep the evaluated mean with the lowest held-out loss, or whatever `Task.best_by` names, in RUN/best.pt.
 
 Every learner holds the mean while it is evaluated, so keeping it needs no communication. In an elastic job each learner
 offers it to its own disk, and so it survives the loss of a host.
@@ -23,17 +23,37 @@ from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.storage import frozen_base, model_folder, own_files, run_folder
+from horovod_dpsgd.training.task import Task
 
 FILE = "best.pt"
 SET_ASIDE = "set-aside.txt"  # among the run's records: the new name of a best.pt that the user had put there
 
 
-class Record(TypedDict):
-    """An evaluation, as `best` in `result.json` has it."""
-
+class _Evaluation(TypedDict):
     step: int
     loss: float
     error_percent: float
+
+
+class Record(_Evaluation, total=False):
+    """An evaluation, as `best` in `result.json` has it.
+
+    Attributes:
+        chosen_by: The name and value of the figure that ranks it, unless that is the loss.
+    """
+
+    chosen_by: dict[str, float]
+
+
+def is_better(record: Record, other: Record | None) -> bool:
+    """Return whether an evaluation beats another of the same run. One that has diverged beats nothing."""
+    if not math.isfinite(record["loss"]):
+        return False
+    return other is None or _ranking(record) < _ranking(other)
+
+
+def _ranking(record: Record) -> tuple[float, ...]:
+    return *record.get("chosen_by", {}).values(), record["loss"]
 
 
 class BestModel:
@@ -50,7 +70,7 @@ class BestModel:
         self.record: Record | None = None
         self._run = run
         self._writes = writes
-        self._saved_loss = math.inf
+        self._saved: Record | None = None
         self._writer = ThreadPoolExecutor(1, "horovod_dpsgd-best")  # so that no partner waits for this disk
         self._writing: list[Future[None]] = []
         self._unwritten = deque[dict[str, Any]](maxlen=1)  # or copies of the model would pile up behind a slow disk
@@ -68,20 +88,22 @@ class BestModel:
             _, saved = _locate(self._run)
             if saved:
                 self.note(saved)
-                self._saved_loss = saved["loss"]
+                self._saved = saved
 
     def note(self, record: Record) -> bool:
         """Return whether this evaluation is the best so far, and if so remember it."""
-        is_best = record["loss"] < (self.record["loss"] if self.record else math.inf)
+        is_best = is_better(record, self.record)
         if is_best:
             self.record = record
         return is_best
 
-    def update(self, step: int, heldout: Heldout, model: nn.Module) -> bool:
+    def update(self, step: int, heldout: Heldout, model: nn.Module, task: Task) -> bool:
         """Call it while `model` holds the weights that were evaluated. Returns whether they are the best so far."""
         record = Record(step=step, loss=heldout.loss, error_percent=heldout.error_percent)
-        if self._writes and heldout.loss < self._saved_loss:
-            self._saved_loss = heldout.loss
+        if task.best_by != "loss":
+            record["chosen_by"] = {task.best_by: heldout.figures(task)[task.best_by]}
+        if self._writes and is_better(record, self._saved):
+            self._saved = record
             state = {"record": record, "model": model.state_dict()}
             frozen_base.leave_out(state, model_folder.base_weights(self._run, model), None)
             self._unwritten.append(copy_state(state))
@@ -103,7 +125,7 @@ class BestModel:
                 path.parent.mkdir(exist_ok=True)
                 for abandoned in path.parent.glob(f".{FILE}.{'[0-9a-f]' * 32}"):
                     abandoned.unlink()
-                if not saved or state["record"]["loss"] < saved["loss"]:
+                if is_better(state["record"], saved):
                     write_state(path, state)
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             say(f"warning: the best model, of step {state['record']['step']}, is not saved: {error}")
@@ -158,9 +180,9 @@ def find(runs: list[Path]) -> Path:
         if (runs[0] / FILE).exists():
             raise DataError(f"{runs[0] / FILE} is damaged, or was not written by the run")
         raise DataError(f"{runs[0]} has no {FILE}: no evaluation has saved its model there")
-    path = min(records, key=lambda path: records[path]["loss"])
+    path = min(records, key=lambda path: _ranking(records[path]))
     for best in filter(None, (run_folder.read_result(run).get("best") for run in runs)):
-        if best["step"] != records[path]["step"] and best["loss"] < records[path]["loss"]:
+        if best["step"] != records[path]["step"] and is_better(best, records[path]):
             raise DataError(
                 f"the best model is that of step {best['step']}, but this folder has step {records[path]['step']}: "
                 f"use the folder of a host that was training then, or give {path} in place of the run"

@@ -170,10 +170,10 @@ def whole_lines(text: str) -> list[str]:
 
 
 def _keep_lines_until(path: Path, step: int) -> None:
-    """Drop the lines after the checkpoint that a run is resumed from."""
+    """Drop the lines after the checkpoint that a run is resumed from. Without one, step 0 is evaluated again too."""
     if path.exists():
         lines = whole_lines(path.read_text(encoding="utf-8", errors="replace"))
-        write_whole(path, "".join(f"{line}\n" for line in lines if _step_of(line) <= step))
+        write_whole(path, "".join(f"{line}\n" for line in lines if step and _step_of(line) <= step))
 
 
 def _step_of(line: str) -> float:

@@ -1,0 +1,57 @@
+"""Cut a recording of any length into pieces that Whisper can take, without those in which nobody speaks.
+
+Whisper invents text for silence, so silence must not reach it.
+"""
+
+from collections.abc import Iterable, Iterator
+
+import numpy as np
+
+from benchmarks.asr import pauses
+from benchmarks.asr.loading import features
+
+FRAMES_PER_SECOND = 100  # of `features.log_mel`
+MARGIN = 50  # frames that a piece keeps before and after its speech
+
+
+def spoken_pieces(blocks: Iterable[np.ndarray], rate: int, longest: int) -> Iterator[np.ndarray]:
+    """Yield the pieces of a recording. One that needs no cut stays as it is, or is left out if it is silent.
+
+    Args:
+        blocks: Its consecutive samples, in blocks of any size.
+        rate: The samples per second.
+        longest: The most samples in a piece.
+    """
+    hop = rate // FRAMES_PER_SECOND
+    rest = np.empty(0, np.float32)
+    is_cut = False
+    for block in blocks:
+        rest = np.concatenate([rest, block])
+        while len(rest) > longest:
+            is_cut = True
+            earliest = longest // 2
+            end = earliest + hop * pauses.quietest(features.log_mel(rest[earliest:longest], rate))
+            yield from _without_silent_ends(rest[:end], rate)
+            rest = rest[end:]
+    if is_cut:
+        yield from _without_silent_ends(rest, rate)
+    elif len(_spoken_frames(rest, rate)):
+        yield rest
+
+
+def _without_silent_ends(sound: np.ndarray, rate: int) -> Iterator[np.ndarray]:
+    """Yield the sound from its first speech to its last, if it has any."""
+    spoken = _spoken_frames(sound, rate)
+    if len(spoken):
+        hop = rate // FRAMES_PER_SECOND
+        yield sound[max(spoken[0] - MARGIN, 0) * hop : (spoken[-1] + MARGIN) * hop]
+
+
+def _spoken_frames(sound: np.ndarray, rate: int) -> np.ndarray:
+    """Return the numbers of the frames that may be speech. There are none unless they last as long as a syllable."""
+    mels = features.log_mel(sound, rate)
+    if len(mels) >= pauses.SYLLABLE:
+        spoken = np.flatnonzero(pauses.above_noise(mels))
+        if len(spoken) >= pauses.SYLLABLE:
+            return spoken
+    return np.empty(0, np.int64)
