@@ -53,7 +53,7 @@ def _export(saved: SavedModel, output: Path, strips_prefix: bool) -> None:
         left_out = {key.replace("_orig_mod.", ""): value for key, value in left_out.items()}
     elif any("_orig_mod." in key for key in weights):
         print("The keys are those of a compiled model. For a plain one, add --strip-compile-prefix")
-    _write(weights, left_out, output, saved.run, saved.origin)
+    _write(weights, left_out, output, saved.folder_of_code(), saved.origin)
 
 
 def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None, origin: str) -> None:

@@ -155,7 +155,7 @@ class SpeechModel(TrainedModel):
     def _make_model(self) -> nn.Module:
         of_data = {"input": self._targets.manifest.dimension, "states": len(self._targets.counts)}
         if self.recipe.has_model_file:
-            return self.loaded(own_network(self.recipe, **of_data).make())
+            return self.built(own_network(self.recipe, **of_data).build)
         dimensions = parse(Dimensions, "model_options", of_data | self.recipe.model_options)
         return self.loaded(AcousticModel(**dict(dimensions)))
 

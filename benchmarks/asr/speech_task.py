@@ -65,7 +65,8 @@ class Dimensions(Options):
 def own_network(recipe: Recipe, input: int, states: int) -> OwnNetwork:
     """Return the network of a recipe whose model is FILE.py:NAME."""
     frames = parse(DataOptions, "data_options", recipe.data_options).unroll
-    return OwnNetwork(recipe, {"input": input, "states": states}, torch.zeros(frames, input), (frames, states))
+    sizes = {"input": input, "states": states}
+    return OwnNetwork(recipe, sizes, torch.zeros(frames, input), (frames, states), outputs="states")
 
 
 class SpeechTask(Task):

@@ -9,6 +9,11 @@ from horovod_dpsgd.system.files import write_whole
 
 PACKAGE = "exported_network"
 OWN_IMPORT = re.compile(r"^from ((?:benchmarks|horovod_dpsgd)[\w.]*\.(\w+)) import", re.MULTILINE)
+FORGET_OTHER_COPIES = f"""import sys
+for loaded in [name for name in sys.modules if name.startswith("{PACKAGE}.")]:
+    if not str(sys.modules[loaded].__file__).startswith(f"{{folder}}/"):  # of another export
+        del sys.modules[loaded]
+"""
 
 
 def write(module: str, folder: Path) -> None:
@@ -23,7 +28,7 @@ def write(module: str, folder: Path) -> None:
 def import_code(module: str, *names: str) -> str:
     """Return the lines of `Task.loading_code` that import these names from the copy of a module."""
     copy = f"{PACKAGE}.{module.rpartition('.')[2]}"
-    return f"import sys\nsys.path.insert(0, folder)\nfrom {copy} import {', '.join(names)}"
+    return f"{FORGET_OTHER_COPIES}sys.path.insert(0, folder)\nfrom {copy} import {', '.join(names)}"
 
 
 def call_code(function: str, /, *arguments: object, **keywords: object) -> str:

@@ -1,23 +1,31 @@
 """A user's own network, which a recipe names as `model: FILE.py:NAME`. See docs/own-models.md."""
 
-import filecmp
 import inspect
+import io
 import shlex
+import sys
+import warnings
+from collections.abc import Callable
+from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
+from benchmarks.common import network_arguments, network_loader, network_outputs, network_source, network_trial
 from benchmarks.common.network_source import PACKAGE, call_code
 from benchmarks.common.user_code import UserCode
+from benchmarks.common.user_files import MAX_COPIED_BYTES
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import model_folder
+from horovod_dpsgd.training.startup import random_state
+from horovod_dpsgd.training.startup.task_checks import say_once, warn_once
+from horovod_dpsgd.training.storage.earlier_code import SOURCES, changed_files
+from horovod_dpsgd.training.storage.model_folder import LOADING
 
-SOURCES = f"{PACKAGE}/own"  # in an export
 TRIAL_BATCH = 2  # BatchNorm cannot train on less
 
 
@@ -30,8 +38,15 @@ def load_code(recipe: Recipe) -> UserCode:
             f"--set model={place} (for evaluate and predict: --model {place})"
         )
     code = UserCode(recipe.model, "model")
-    code.load()
+    with network_loader.seeded(recipe.seed):  # its modules may draw random numbers
+        code.load()
     return code
+
+
+def warn_of_changes(recipe: Recipe, copies: Path) -> None:
+    """Warn if the network that this process has built has other code than the `copies` that belong to its weights."""
+    for file in changed_files(load_code(recipe).imported().files.contents(), copies):
+        warn_once(f"{file} has changed since these weights were saved. Their export has the code of {copies / file}")
 
 
 class OwnNetwork:
@@ -41,66 +56,196 @@ class OwnNetwork:
         sizes: What the data need. The function gets those for which it has a parameter.
         sample: One input, without the dimension of the batch.
         output_shape: That of its logits.
+        outputs: Which of the `sizes` is the number of logits.
     """
 
-    def __init__(self, recipe: Recipe, sizes: dict[str, int], sample: Tensor, output_shape: tuple[int, ...]) -> None:
+    def __init__(
+        self, recipe: Recipe, sizes: dict[str, int], sample: Tensor, output_shape: tuple[int, ...], outputs: str
+    ) -> None:
         self._code = load_code(recipe)
-        self._device = recipe.device
+        self._imported = self._code.imported()
+        self._recipe = recipe
         self._inputs = torch.stack([sample] * TRIAL_BATCH)
         self._output_shape = [TRIAL_BATCH, *output_shape]
-        self._arguments = self._bind(sizes, recipe.model_options)
-        if recipe.stored_run:
-            self._warn_of_changes(recipe.stored_run / model_folder.FOLDER / SOURCES)
-
-    def _bind(self, sizes: dict[str, int], options: dict[str, Any]) -> dict[str, Any]:
-        clashing = sizes.keys() & options.keys()
+        clashing = sizes.keys() & recipe.model_options.keys()
         if clashing:
             raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
         with self._code.explaining(f"it may take {', '.join(sizes)}, and must take the model_options"):
-            signature = inspect.signature(self._code.load())
-            takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in signature.parameters.values())
-            arguments = {name: size for name, size in sizes.items() if takes_all or name in signature.parameters}
-            signature.bind(**arguments, **options)
-        return arguments | options
+            self._signature = inspect.signature(self._code.load())
+            self._candidates = network_arguments.candidates(self._signature, sizes, outputs, recipe.model_options)
 
-    def _warn_of_changes(self, copies: Path) -> None:
-        _, changed, _ = filecmp.cmpfiles(self._code.file.parent, copies, self._code.sources(), shallow=False)
-        for file in changed:
-            warn_once(f"{file} has changed since the run began. An export has the earlier code, {copies / file}")
+        # What the first `build` finds out
+        self._arguments: dict[str, Any] = self._candidates[0]
+        self._container = ""  # the type of an output that holds more than the logits
+        self._targets = ""  # the parameter of `forward` without which some logits are missing
+        self._is_tried = False
+
+    def build(self) -> nn.Module:
+        """Return a new network on the recipe's device, which returns logits. Raises RecipeError if it has none."""
+        with self._imported.files.watching():
+            model = self._build_by_any_arguments()
+        if self._container:
+            network_outputs.return_logits(model)
+        return model
 
     def make(self) -> nn.Module:
-        """Return a new network on the recipe's device. Raises RecipeError if its output has another shape."""
+        """As `build`. The first call also tells the user what may be wrong with the network."""
+        model = self.build()
+        if not self._is_tried:
+            self._is_tried = True
+            self._describe()
+            self._try(model)
+        return model
+
+    # ---- building ----
+
+    def _build_by_any_arguments(self) -> nn.Module:
+        errors: list[RecipeError] = []
+        for arguments in self._candidates:
+            self._arguments = arguments
+            rewind = random_state.remember()
+            try:
+                model = self._build(self._code.load())
+            except RecipeError as error:
+                errors.append(error.with_traceback(None))
+                rewind()
+            else:
+                self._candidates = [arguments]
+                return model
+        raise next((error for error in errors if "unexpected keyword" not in str(error)), errors[-1])
+
+    def _build(self, function: Callable[..., Any]) -> nn.Module:
         with self._code.explaining(f"{call_code(self._code.name, **self._arguments)} has failed"):
-            model = self._code.load()(**self._arguments)
+            model = function(**self._arguments)
         if not isinstance(model, nn.Module) or not any(weight.requires_grad for weight in model.parameters()):
             raise self._code.error(f"it must return an nn.Module with trainable weights, not {type(model).__name__}")
-        self._check_output(model.to(self._device).eval())  # this also gives lazy modules their shapes
+        self._check_output(model.to(self._recipe.device).eval())  # this also gives lazy modules their shapes
         buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
         self._check_output(model.train())  # some networks add auxiliary outputs in training
         model.load_state_dict(buffers, strict=False)
         return model
 
-    @torch.no_grad()
     def _check_output(self, model: nn.Module) -> None:
-        inputs = f"an input of shape {list(self._inputs.shape)}"
-        with self._code.explaining(f"it cannot take {inputs}"):
-            output = model(self._inputs.to(self._device))
-        found = list(output.shape) if isinstance(output, Tensor) else type(output).__name__
+        found = self._shape_of_logits(model)
+        targets = self._targets_parameter(model, found)
+        if targets:
+            self._targets = targets
+            network_outputs.pass_targets(model, targets)
+            found = self._shape_of_logits(model)
         if found != self._output_shape:
+            inputs = f"an input of shape {list(self._inputs.shape)}"
             raise self._code.error(f"for {inputs} it must return logits of shape {self._output_shape}, not {found}")
 
+    @torch.no_grad()
+    def _shape_of_logits(self, model: nn.Module) -> list[int] | str:
+        """Return that shape, or a description of an output without logits."""
+        with self._code.explaining(f"it cannot take an input of shape {list(self._inputs.shape)}"):
+            output = model(self._inputs.to(self._recipe.device))
+        logits = network_outputs.logits_of(output)
+        if not isinstance(logits, Tensor):
+            return f"a {type(output).__name__} without `logits`"
+        if logits is not output:
+            self._container = type(output).__name__
+        return list(logits.shape)
+
+    def _targets_parameter(self, model: nn.Module, found: list[int] | str) -> str | None:
+        """Return the parameter of `forward` that asks for all logits, if the shape `found` has only some."""
+        return None
+
+    # ---- the trial ----
+
+    def _describe(self) -> None:
+        """Say what the author may not expect."""
+        name = self._code.name
+        sizes = {key: value for key, value in self._arguments.items() if key not in self._recipe.model_options}
+        defaults = network_arguments.overridden_defaults(self._signature, sizes)
+        changes = ", ".join(f"{key}={sizes[key]} instead of {default!r}" for key, default in defaults.items())
+        if network_arguments.may_be_width(defaults):
+            warn_once(f"{name} gets {changes}, as the data have: if `channels` is a width, rename it")
+        elif defaults:
+            say_once(f"{name} gets {changes}, as the data have")
+        if self._container:
+            say_once(f"{name} returns a {self._container}: its logits are used, and any auxiliary outputs are ignored")
+
+    def _try(self, model: nn.Module) -> None:
+        """Warn of mistakes. A network that cannot be tried may still train well, so that is no error."""
+        files = self._imported.files
+        modules = [module for name, module in list(sys.modules.items()) if name.partition(".")[0] in files.names]
+        variables = [vars(module) for module in (self._imported.module, *modules)]
+        inputs = self._random_inputs(3, torch.Generator().manual_seed(0)).to(self._recipe.device)
+        trial = network_trial.problems(model, self._build_again, inputs, self._recipe.seed)
+        try:
+            # The copies would repeat whatever the network has printed
+            with random_state.preserved(*variables), redirect_stdout(io.StringIO()), warnings.catch_warnings():
+                warnings.simplefilter("ignore")
+                for problem in trial:
+                    warn_once(problem)
+        except Exception as error:  # the user's code may raise anything, for instance if it can run only once
+            reason = str(error).strip().partition("\n")[0]
+            say_once(f"the network was not checked for common mistakes, since a copy of it has failed: {reason}")
+
+    def _random_inputs(self, samples: int, generator: torch.Generator) -> Tensor:
+        return torch.randn(samples, *self._inputs.shape[1:], generator=generator)
+
+    def _build_again(self) -> nn.Module:
+        """Return a network as a new process would build it. Tensors in the file's variables may be random."""
+        module = self._imported.module
+        variables = vars(module)
+        if any(isinstance(value, Tensor | np.ndarray) for value in variables.values()):
+            variables = {name: variables[name] for name in ("__name__", "__file__", "__package__")}
+            exec(compile(self._code.file.read_bytes(), self._code.file, "exec"), variables)
+        return self._build(variables[self._code.name])
+
+    # ---- the export ----
+
     def save_sources(self, folder: Path) -> None:
-        for file in self._code.sources():
-            copy = folder / SOURCES / file
-            copy.parent.mkdir(parents=True, exist_ok=True)
-            write_whole(copy, (self._code.file.parent / file).read_bytes())
+        """Copy the network's files to an export, with the code that builds it there. Warn of what is missing."""
+        if not (folder / LOADING).exists():  # else weights belong to its copies, and `earlier_code` replaces these
+            for file, content in self._imported.files.contents().items():
+                copy = folder / SOURCES / file
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                write_whole(copy, content)
+        network_source.write(network_loader.__name__, folder)
+        network_source.write(network_outputs.__name__, folder)
+        for warning in self._missing_files():
+            warn_once(warning)
+
+    def _missing_files(self) -> list[str]:
+        files = self._imported.files
+        left_out = [
+            f"the network reads {file}, which an export lacks: only files of up to {MAX_COPIED_BYTES >> 20} MB "
+            "beside its code are copied"
+            for file in sorted(files.left_out)
+        ]
+        relative = [
+            f"the network reads {file} from the current directory, so an export does not find its copy: "
+            "start that path at Path(__file__).parent"
+            for file in sorted(files.by_relative_path)
+        ]
+        return left_out + relative
 
     def loading_code(self) -> str:
         """Return the part of `Task.loading_code` that defines `model`, with its weights."""
-        file = f"/{SOURCES}/{self._code.file.name}"
-        return (
-            f"import runpy, sys\nsys.path.insert(0, folder + '/{SOURCES}')\n"
-            f"make_network = runpy.run_path(folder + {file!r})[{self._code.name!r}]\n"
-            f"model = {call_code('make_network', **self._arguments)}\n"
-            "model.load_state_dict(state_dict)"
-        )
+        files = self._imported.files
+        placement = self._imported.placement
+        roots = [str(files.exported_path(root)) for root in files.roots]
+        if placement.module:
+            module = call_code("copies.module", placement.module)
+        else:
+            module = call_code("copies.script", str(files.exported_path(placement.file)))
+        building = f"with copies.building(seed={self._recipe.seed}):"
+        lines = [
+            *(f"# Note: {line}" for line in self._missing_files()),
+            "import runpy",
+            f"Copies = runpy.run_path(folder + '/{PACKAGE}/network_loader.py')['Copies']",
+            f"copies = Copies(folder + '/{SOURCES}', roots={roots!r}, names={sorted(files.names)!r})",
+            f"{building}\n    make_network = {module}.{self._code.name}",
+            f"{building}\n    model = {call_code('make_network', **self._arguments)}",
+            "model.load_state_dict(state_dict)",
+        ]
+        if self._container or self._targets:
+            lines.append("outputs = copies.script('../network_outputs.py')")
+            lines.append("hooks = [outputs.return_logits(model)]  # remove() them to get the network's own outputs")
+        if self._targets:
+            lines.append(f"hooks.append(outputs.pass_targets(model, {self._targets!r}))")
+        return "\n".join(lines)

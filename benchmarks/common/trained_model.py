@@ -12,14 +12,16 @@ from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
+from benchmarks.common import own_network
 from benchmarks.common.loading import splits
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import bar, say
 from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.evaluation import Advance, evaluate_together
+from horovod_dpsgd.training.startup import same_heldout, seeded
 from horovod_dpsgd.training.startup.cli import TaskFactory, make_task
-from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, saved_model
+from horovod_dpsgd.training.storage import earlier_code, frozen_base, model_folder, run_folder, saved_model
 from horovod_dpsgd.training.storage.data_record import DataRecord
 from horovod_dpsgd.training.storage.saved_model import SavedModel
 
@@ -103,7 +105,10 @@ class TrainedModel:
 
     def evaluate_heldout(self, data_dir: Path | None, learners: Learners) -> Evaluation:
         """Score the model on what the run has held out, which is now in `data_dir`. Collective."""
-        return self.evaluate_task(self.task_of_training(data_dir, learners), learners)
+        task = self.task_of_training(data_dir, learners)
+        evaluation = self.evaluate_task(task, learners)
+        learners.all_or_none(lambda: same_heldout.check_stored(task, self.run), "reading the held-out data")
+        return evaluation
 
     def evaluate_named(self, data_dir: Path, learners: Learners) -> Evaluation:
         """Score the model on the data that the user has named, without a split. Collective."""
@@ -158,7 +163,7 @@ class TrainedModel:
 
     def evaluate_task(self, task: Task, learners: Learners, part: str = "heldout") -> Evaluation:
         """Score the model on a part of a task's data, as the training loop does. Collective."""
-        model = self.loaded(task.make_model())
+        model = self.built(task.make_model)
         samples = task.samples if part == "train" else task.heldout_samples
         with progress(learners, samples) as advance:
             figures = evaluate_together(model, task, learners, part, advance).figures(task)
@@ -192,6 +197,14 @@ class TrainedModel:
         task = make_task(self.recipe.model_copy(update=changes), self._factory, learners)
         run_folder.resume_task(self.run, task)
         return task
+
+    def built(self, make: Callable[[], nn.Module]) -> nn.Module:
+        """Return the network that `make` builds under the run's seed, as training has, and then `loaded`."""
+        model = seeded.make_model(self.recipe, make)
+        copies = (self.saved.folder_of_code() or self.run) / model_folder.FOLDER / earlier_code.SOURCES
+        if copies.is_dir() and self.recipe.has_model_file:
+            own_network.warn_of_changes(self.recipe, copies)
+        return self.loaded(model)
 
     def loaded(self, model: nn.Module) -> nn.Module:
         """Return `model` with the run's weights, on the device and in evaluation mode."""

@@ -1,19 +1,27 @@
 """Load a function or class that the user names as FILE.py:NAME."""
 
-import sys
+import os
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
+from benchmarks.common.user_files import UserFiles
+from benchmarks.common.user_imports import Placement
 from horovod_dpsgd.errors import RecipeError, UserError
 
-NOT_THE_USERS = ("__main__", "benchmarks", "horovod_dpsgd")
+
+class Imported(NamedTuple):
+    """A user's file that this process has executed."""
+
+    module: ModuleType
+    placement: Placement
+    files: UserFiles
 
 
 class UserCode:
@@ -25,30 +33,24 @@ class UserCode:
 
     def __init__(self, place: str, option: str) -> None:
         file, _, self.name = place.rpartition(":")
-        self.file = Path(file).expanduser().absolute()
+        self.file = Path(os.path.abspath(os.path.expanduser(file)))
         self._title = f"{option} {place}"
 
-    def load(self) -> Callable[..., Any]:
-        """Execute the file, once in each process, and return what it defines. Raises RecipeError."""
+    def imported(self) -> Imported:
+        """Execute the file, once in each process. Raises RecipeError."""
         if not self.file.is_file():
             raise self.error("FILE.py:NAME is expected, with an existing file")
         with self.explaining("the file cannot be imported"):
-            module = _import(self.file)
+            return _import(self.file)
+
+    def load(self) -> Callable[..., Any]:
+        """Return the function or class. Raises RecipeError."""
+        module = self.imported().module
         found = getattr(module, self.name, None)
         if not callable(found):
             own = [name for name, value in vars(module).items() if getattr(value, "__module__", "") == module.__name__]
             raise self.error(f"the file does not define this function or class (it has {', '.join(own) or 'none'})")
         return found
-
-    def sources(self) -> list[Path]:
-        """Return the file, and the modules and packages beside it that have been imported, relative to its folder."""
-        found = {self.file}
-        for name, module in list(sys.modules.items()):
-            top = self.file.parent / name.partition(".")[0]
-            file = Path(getattr(module, "__dict__", {}).get("__file__") or "")  # this wakes no lazy module
-            if top.name not in NOT_THE_USERS and (file == top.with_suffix(".py") or file.is_relative_to(top)):
-                found.add(file)
-        return sorted(path.relative_to(self.file.parent) for path in found)
 
     def error(self, problem: str) -> RecipeError:
         return RecipeError(f"{self._title}: {problem}")
@@ -68,11 +70,9 @@ class UserCode:
 
 
 @cache
-def _import(file: Path) -> ModuleType:
-    sys.path.insert(0, str(file.parent))  # as if it were run as a script
-    # torch.compile and the comparison of the hosts' code look for it in sys.modules. Its own name may be taken there
-    name = f"horovod_dpsgd_user_{file.stem.replace('.', '_')}"
-    module = sys.modules[name] = ModuleType(name)
-    module.__file__ = str(file)
-    exec(compile(file.read_bytes(), file, "exec"), vars(module))
-    return module
+def _import(file: Path) -> Imported:
+    placement = Placement.of(file)
+    files = UserFiles(placement)
+    with files.watching():
+        module = placement.execute()
+    return Imported(module, placement, files)

@@ -47,7 +47,7 @@ class ImageClassifier(RecordedClassifier):
     options = ("top",)
 
     def evaluate_task(self, task: Any, learners: Learners, part: str = "heldout") -> Evaluation:
-        model = self.loaded(task.make_model())
+        model = self.built(task.make_model)
         shard = (to_device(each, self.recipe.device) for each in task.shard_batches(part, learners.rank, learners.size))
         batches = ((task.logits(model, images), labels) for images, labels in shard)
         samples = task.samples if part == "train" else task.heldout_samples
@@ -214,7 +214,7 @@ class ImageClassifier(RecordedClassifier):
         options = {key: value for key, value in self.recipe.model_options.items() if key != "standardize"}
         shape: dict[str, Any] = {"classes": len(self._classes), "image_size": view.size, "channels": len(view.mean)}
         if self.recipe.has_model_file:
-            return self.loaded(models.of_user(self.recipe, **shape).make())
+            return self.built(models.of_user(self.recipe, **shape).build)
         adapter = self.files if (self.files / model_folder.ADAPTER_CONFIG).exists() else None
         return self.loaded(models.build(models.specify(self.recipe.model, **shape, **options), adapter))
 

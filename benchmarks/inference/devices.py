@@ -8,7 +8,7 @@ import torch
 from benchmarks.common.trained_model import TrainedModel
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import Learners, describe
-from horovod_dpsgd.training.startup import device, kernels, trial_step
+from horovod_dpsgd.training.startup import device, kernels, seeded, trial_step
 
 BATCH_BYTES = 2**30  # about what the forward pass of a built-in task needs
 
@@ -22,7 +22,8 @@ def choose(model: TrainedModel, wanted: str, learners: Learners | None = None, d
             return device.failure_of(partial(_allocate_weights_and_batch, model), ranks)
         # A user's own task may work on CPUs only
         task = model.make_task(ranks, device="cuda", data_dir=data_dir or model.recipe.data_dir)
-        return device.failure_of(lambda: trial_step.evaluate(task.make_model().to("cuda"), task, ranks.size), ranks)
+        make = partial(seeded.make_model, model.recipe, task.make_model)
+        return device.failure_of(lambda: trial_step.evaluate(make().to("cuda"), task, ranks.size), ranks)
 
     model.recipe.device = device.select(wanted, ranks, trial, may_share=True)
     if model.recipe.device == "cuda":

@@ -17,6 +17,7 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.measured import StepRecord
 from horovod_dpsgd.training.startup.task_checks import check_classes
+from horovod_dpsgd.training.storage import earlier_code
 from horovod_dpsgd.training.storage.best_model import BestModel
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Task
@@ -32,6 +33,7 @@ class RunState:
         interrupted_by: The signal that has ended the run, or "".
         samples_before: The size of the training set before the run was resumed.
         code: The git commits that the run has used.
+        heldout_sketch: What this process holds out, as `same_heldout` compares it.
     """
 
     def __init__(self, recipe: Recipe, task: Task, learners: Learners, folder: Path, model: nn.Module) -> None:
@@ -54,6 +56,7 @@ class RunState:
         self.interrupted_by = ""
         self.samples_before = task.samples
         self.code = [learners.fixed_group.by_first(git_revision)]  # now, because the code may change during training
+        self.heldout_sketch: dict[str, list[float]] = {}
         self._started = time.perf_counter()
         self._seconds_before = 0.0  # that the run had taken when it was resumed
 
@@ -76,6 +79,8 @@ class RunState:
     def begin(self) -> None:
         """Start the clocks and the measurements. Call it before the first step, after any checkpoint is loaded."""
         self.best.begin(self.step)
+        if self.recipe.has_model_file and self.learners.fixed_group.rank == 0:
+            earlier_code.update(self.folder, self.task, self.model, self.step)
         self.timeline.restart()
         if self.recipe.device == "cuda":
             torch.cuda.reset_peak_memory_stats()  # the trial may have filled the GPU

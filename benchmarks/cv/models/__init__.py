@@ -120,7 +120,7 @@ def of_user(recipe: Recipe, classes: int, image_size: int, channels: int) -> Own
         options = {key: value for key, value in recipe.model_options.items() if key != "standardize"}
         recipe = recipe.model_copy(update={"model_options": options})
     sizes = {"classes": classes, "image_size": image_size, "channels": channels}
-    return OwnNetwork(recipe, sizes, torch.zeros(channels, image_size, image_size), (classes,))
+    return OwnNetwork(recipe, sizes, torch.zeros(channels, image_size, image_size), (classes,), outputs="classes")
 
 
 def _head(model: nn.Module) -> list[str]:

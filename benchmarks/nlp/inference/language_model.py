@@ -61,7 +61,7 @@ class LanguageModel(TextModel):
             learners.by_first(lambda: self.check_tokenizer(encoder.tokenizer))
         if task.heldout_has_changed and part == "heldout":
             raise DataError("the run's held-out text has changed: to score the new one, give its file as --data-dir")
-        return self._score(self.loaded(task.make_model()), task, part, encoder, describe_part(task, part), learners)
+        return self._score(self.built(task.make_model), task, part, encoder, describe_part(task, part), learners)
 
     def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
         if not data_dir and (split == "train" or self.recipe.synthetic):
@@ -181,7 +181,7 @@ class LanguageModel(TextModel):
 
     def _make_model(self) -> Any:
         if self.recipe.has_model_file:
-            return self.loaded(OwnLanguageModel(self.recipe, self._encoder.vocabulary, self._options.block_size).make())
+            return self.built(OwnLanguageModel(self.recipe, self._encoder.vocabulary, self._options.block_size).build)
         if self.has_config:
             model = pretrained.saved_model("AutoModelForCausalLM", self.files)
             output_layer.probe(model)

@@ -28,7 +28,8 @@ from horovod_dpsgd.training.config.command_recipe import read_recipe
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.coordinators.elastic import check_recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.startup.start import TaskFactory, make_task, prepare
+from horovod_dpsgd.training.startup.seeded import TaskFactory
+from horovod_dpsgd.training.startup.start import make_task, prepare
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 __all__ = ["TaskFactory", "main", "make_task"]
@@ -44,7 +45,8 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     Args:
         description: The text that `--help` begins with.
         tasks: For each `task` name of the recipes, a callable that creates the `Task`. It receives the `Recipe`, and
-            whether this learner may download missing data, which one learner of each host does first.
+            whether this learner may download missing data, which one learner of each host does first. The random
+            state of Python, NumPy and PyTorch then follows from the run's seed, and is the same on all ranks.
         recipe_folder: The folder in which `--recipe NAME` finds `NAME.yaml`.
         default_recipe: The recipe to use without `--recipe`.
     """

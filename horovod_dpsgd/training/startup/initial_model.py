@@ -8,11 +8,10 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.startup import batch_norm
+from horovod_dpsgd.training.startup import batch_norm, seeded
 from horovod_dpsgd.training.storage import best_model, frozen_base, model_folder, run_folder, saved_model
 from horovod_dpsgd.training.task import Task
 
@@ -23,8 +22,8 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
     Only the first rank reads `init_from`, since every algorithm begins by broadcasting that rank's weights.
     """
     ranks = learners.fixed_group
-    seed_everything(recipe.seed)
-    model = ranks.all_or_none(explaining_broken_imports()(task.make_model), "making the model")
+    make_model = explaining_broken_imports()(task.make_model)
+    model = ranks.all_or_none(partial(seeded.make_model, recipe, make_model), "making the model")
     if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
         place = best_model.follow_set_aside(recipe.init_from, folder)
         ranks.without_timeout().by_first(partial(_load_earlier_run, model, task, place))

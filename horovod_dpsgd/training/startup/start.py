@@ -5,7 +5,6 @@ import os
 import secrets
 import time
 import zlib
-from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from functools import partial
 from pathlib import Path
@@ -21,14 +20,14 @@ from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recorded_task import RecordedTask
-from horovod_dpsgd.training.startup import batch_norm, device, kernels, same_data
+from horovod_dpsgd.training.startup import batch_norm, device, kernels, same_data, same_heldout, seeded
 from horovod_dpsgd.training.startup.consistency import check_consistency
+from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import best_model, checkpoint, earlier_runs, run_folder
+from horovod_dpsgd.training.storage import best_model, checkpoint, earlier_runs, model_folder, run_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
 
-TaskFactory = Callable[[Recipe, bool], Task]  # arguments: the recipe, and whether it may download missing data
 SHARED_FOLDER_TIMEOUT = 10.0
 
 
@@ -62,10 +61,11 @@ def prepare(
     if not leader:
         check_consistency(learners, recipe)  # now with the modules that the task has imported
         if args.resume and _has_ended(folder, recipe, task, manifest, learners):
-            if manifest and manifest.data and task.continues(manifest.data):  # this restores missing files
-                ranks.by_first(partial(run_folder.write_task, folder, task))
+            if manifest and manifest.data and task.continues(manifest.data):
+                ranks.by_first(partial(_restore_files, folder, recipe, task))
             return None
     trainer = Trainer(recipe, task, learners, folder, manifest, requests)
+    trainer.state.heldout_sketch = same_heldout.check(task, recipe, learners, folder)
     if recipe.amp:
         kernels.check_recurrent_layers(trainer.model, warn_once)
     if leader:
@@ -73,6 +73,11 @@ def prepare(
     else:
         ranks.by_first(partial(run_folder.write_task, folder, task, trainer.model))
     return trainer
+
+
+def _restore_files(folder: Path, recipe: Recipe, task: Task) -> None:
+    model = None if model_folder.is_up_to_date(folder, task) else seeded.make_model(recipe, task.make_model)
+    run_folder.write_task(folder, task, model)
 
 
 def _newest_checkpoint(folder: Path, ranks: Learners, may_average: bool) -> checkpoint.Manifest | None:
@@ -190,14 +195,14 @@ def _appears(path: Path) -> bool:
 
 
 def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
-    """Make the task, with the same data on all learners.
+    """Make the task under the run's seed, with the same data on all learners.
 
     One learner of each node may fetch data, then the others read.
     """
     make = explaining_broken_imports()(make)
     prepare = partial(learners.without_timeout().all_or_none, what="preparing the data")  # fetching may take long
-    fetched = prepare(lambda: make(recipe, True) if learners.local_rank == 0 else None)
-    task = prepare(lambda: make(recipe, False) if fetched is None else fetched)
+    fetched = prepare(lambda: seeded.make_task(recipe, make, True) if learners.local_rank == 0 else None)
+    task = prepare(lambda: seeded.make_task(recipe, make, False) if fetched is None else fetched)
     assert isinstance(task, Task)
     same_data.check_ranks(task, learners.without_timeout())
     return task

@@ -36,3 +36,10 @@ def warn_once(line: str) -> None:
     """Print a warning once on each host."""
     if environment_local_rank() == 0:
         say(f"warning: {line}")
+
+
+@cache
+def say_once(line: str) -> None:
+    """Print a remark once on each host."""
+    if environment_local_rank() == 0:
+        say(line)

@@ -13,7 +13,7 @@ from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
 from horovod_dpsgd.topology import Hierarchical
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import scored_batches
-from horovod_dpsgd.training.startup import batch_norm
+from horovod_dpsgd.training.startup import batch_norm, seeded
 from horovod_dpsgd.training.task import Task
 
 MARGIN = 0.1  # of the memory that a pass needs for a moment, for NCCL's buffers, fragmentation and longer samples
@@ -21,7 +21,7 @@ MARGIN = 0.1  # of the memory that a pass needs for a moment, for NCCL's buffers
 
 def least_accumulate(recipe: Recipe, task: Task, ranks: int) -> int:
     """Return the least `accumulate` that the recipe allows and that fits. If there is none, raise what PyTorch does."""
-    model = task.make_model().to("cuda")
+    model = seeded.make_model(recipe, task.make_model).to("cuda")
     if recipe.freeze_batch_norm:
         batch_norm.freeze(model)
     network = cast(nn.Module, torch.compile(model)) if recipe.compile else model

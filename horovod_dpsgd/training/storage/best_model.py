@@ -161,6 +161,11 @@ def _locate(run: Path) -> tuple[Path, Record | None]:
     return other if is_taken else usual, record
 
 
+def saved_record(run: Path) -> Record | None:
+    """Return the evaluation of the best model that this folder has, if any."""
+    return _locate(run)[1]
+
+
 def record_in(path: Path) -> Record | None:
     """Return the evaluation in a file, or None unless it is an intact best model of a run."""
     if not path.is_file() or damage(path):

@@ -41,7 +41,7 @@ if name != "usage.py":  # this code was pasted elsewhere, or is run by exec()
 def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
     """Write RUN/export, unless it is up to date. Raises UserError if it cannot be written."""
     folder = run / FOLDER
-    if (folder / LOADING).exists() and saved_classes(run) == list(task.class_names):
+    if is_up_to_date(run, task):
         return
     model = task.make_model() if model is None else model
     try:
@@ -54,6 +54,10 @@ def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
             _add_to_users_folder(folder, task, model)
     except OSError as error:
         raise UserError(f"cannot write {folder}: {error}") from error
+
+
+def is_up_to_date(run: Path, task: Task) -> bool:
+    return (run / FOLDER / LOADING).exists() and saved_classes(run) == list(task.class_names)
 
 
 def remove(run: Path) -> None:
@@ -183,7 +187,9 @@ def _uses_state_dict(code: str) -> bool:
 
 
 def _copy_files(folder: Path, target: Path) -> None:
-    internal = shutil.ignore_patterns(TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS)
+    def internal(parent: str, _names: list[str]) -> list[str]:
+        return [TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS] if Path(parent) == folder else []
+
     try:
         shutil.copytree(folder, target, ignore=internal, copy_function=shutil.copyfile, dirs_exist_ok=True)
     except OSError as error:

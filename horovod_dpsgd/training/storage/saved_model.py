@@ -10,7 +10,14 @@ from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config import recipe_file
-from horovod_dpsgd.training.storage import best_model, checkpoint, frozen_base, run_folder, script_checkpoint
+from horovod_dpsgd.training.storage import (
+    best_model,
+    checkpoint,
+    earlier_code,
+    frozen_base,
+    run_folder,
+    script_checkpoint,
+)
 from horovod_dpsgd.training.storage.checkpoint import Manifest
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
@@ -24,6 +31,7 @@ class SavedModel:
         left_out: The fingerprints of LoRA's base, which `weights` lacks if the run has no copy of it.
         run: The run's folder. None for the checkpoint of a script.
         origin: Where the weights are from, for the user.
+        best: Their evaluation, if they are the run's best model.
     """
 
     weights: dict[str, Tensor]
@@ -31,6 +39,11 @@ class SavedModel:
     step: int
     run: Path | None
     origin: str
+    best: best_model.Record | None = None
+
+    def folder_of_code(self) -> Path | None:
+        """Return the folder whose `export` has the code of these weights: the run's, unless that code has changed."""
+        return self.run and earlier_code.find(self.run, self.step, self.best)
 
 
 def load(places: list[Path], step: int | None = None, best: bool = False) -> SavedModel:
@@ -98,7 +111,8 @@ def _best(path: Path) -> SavedModel:
     step = state["record"]["step"]
     loss = state["record"]["loss"]
     origin = f"the best model, after step {step} (held-out loss {loss:.4f})"
-    return SavedModel(frozen_base.saved(run) | state["model"], state.get("left_out", {}), step, run, origin)
+    weights = frozen_base.saved(run) | state["model"]
+    return SavedModel(weights, state.get("left_out", {}), step, run, origin, state["record"])
 
 
 def _is_elastic(run: Path) -> bool:

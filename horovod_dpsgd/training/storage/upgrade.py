@@ -87,7 +87,7 @@ def _recipe_to_14(keys: Keys) -> Keys:
 
 
 def _recipe_to_15(keys: Keys) -> Keys:
-    return _with_legacy(keys, "ungrouped_batches")
+    return _with_legacy(keys, "ungrouped_batches", "unseeded_task")
 
 
 def _with_legacy(keys: Keys, *names: str) -> Keys:
@@ -117,9 +117,13 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
         10: to_10,
         11: _adding(step=0, best=None),
         14: partial(_with_upgraded_recipe, _recipe_to_14),
-        15: partial(_with_upgraded_recipe, _recipe_to_15),
+        15: _elastic_state_to_15,
     }
     return _apply(steps, state, "the job's state")
+
+
+def _elastic_state_to_15(state: Keys) -> Keys:
+    return {"heldout": pack_json({})} | _with_upgraded_recipe(_recipe_to_15, state)
 
 
 def _with_upgraded_recipe(step: Callable[[Keys], Keys], state: Keys) -> Keys:

@@ -1,0 +1,287 @@
+"""A user's network is imported, called and exported as its author wrote it."""
+
+import random
+import runpy
+import shutil
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from conftest import REPOSITORY, error_line
+from support.inference_commands import evaluate
+from support.own_code import forget, in_own_folder, write  # noqa: F401 (a fixture)
+
+from benchmarks.common import user_files
+from benchmarks.cv import models
+from benchmarks.cv.mnist_task import MnistTask
+from benchmarks.nlp.models.own import OwnLanguageModel
+from horovod_dpsgd import export
+from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.startup import seeded
+from horovod_dpsgd.training.storage import checkpoint, run_folder, saved_model
+
+IMAGES = torch.linspace(-1, 1, 2 * 784).view(2, 1, 28, 28)
+NETWORK = """
+import torch
+{top}
+class Net(torch.nn.Linear):
+    def __init__(self, classes):
+        super().__init__(784, classes)
+        {init}
+    def forward(self, images):
+        logits = super().forward(images.flatten(1))
+        {lazily}
+        return {output}
+"""
+
+
+def network(output="logits * FACTOR", top="", init="", lazily=""):
+    return NETWORK.format(output=output, top=top, init=init, lazily=lazily)
+
+
+def recipe(model="net.py:Net", **keys):
+    return Recipe(**dict(task="mnist", synthetic=True, model=model, lr=0.01, batch_size=2, max_steps=2, seed=5) | keys)
+
+
+def built(model="net.py:Net"):
+    own = models.of_user(recipe(model), classes=10, image_size=28, channels=1)
+    return own, seeded.make_model(recipe(), own.make).eval()
+
+
+def exported(own, model, folder="exported"):
+    """Returns the model that the loading code defines."""
+    own.save_sources(Path(folder))
+    variables = {"folder": str(Path(folder).absolute()), "state_dict": model.state_dict()}
+    exec(own.loading_code(), variables)
+    return variables["model"].eval()
+
+
+def factor(model):
+    return round((model(IMAGES) / torch.nn.Linear.forward(model, IMAGES.flatten(1))).mean().item(), 3)
+
+
+# ---- arguments and outputs ----
+
+
+@pytest.mark.parametrize(
+    ("parameters", "body", "options", "expected"),
+    [
+        ("num_classes=1000", "pass", {}, "num_classes=10"),
+        ("num_classes=1000", "pass", {"num_classes": 10}, "num_classes=10"),
+        ("classes, num_classes=1000", "pass", {}, "classes=10"),
+        ("**named", "pass", {}, "classes=10, image_size=28, channels=1"),
+        ("**named", "(lambda num_classes: 0)(**named)", {}, "num_classes=10"),
+        ("classes, **named", "(lambda depth: 0)(**named)", {"depth": 2}, "classes=10, depth=2"),
+    ],
+)
+def test_a_function_gets_the_sizes_that_it_takes(parameters, body, options, expected):
+    write({"net.py": f"{network('logits')}\ndef make({parameters}):\n    {body}\n    return Net(10)"})
+    own = models.of_user(recipe("net.py:make", model_options=options), classes=10, image_size=28, channels=1)
+    own.make()
+    assert f"make_network({expected})" in own.loading_code()
+
+
+@pytest.mark.parametrize(("default", "line"), [(64, "warning: make gets channels=1 instead of 64"), (3, "make gets")])
+def test_a_size_that_replaces_a_default_is_named(default, line, capsys):
+    write({"net.py": f"{network('logits')}\nmake = lambda classes=10, channels={default}: Net(classes)"})
+    built("net.py:make")
+    said = capsys.readouterr().err
+    assert said.startswith(line) and "classes" not in said
+
+
+@pytest.mark.parametrize(
+    "output",
+    [
+        "3 * logits, None",
+        "[logits.sum(), 3 * logits, logits]",
+        "{'aux': logits, 'logits': 3 * logits}",
+        "namedtuple('Outputs', 'aux logits')(logits, 3 * logits) if self.training else 3 * logits",
+        "SimpleNamespace(logits=3 * logits)",
+    ],
+)
+def test_the_logits_are_taken_from_an_output(output):
+    write({"net.py": network(output, "from collections import namedtuple; from types import SimpleNamespace")})
+    own, model = built()
+    for each in model, exported(own, model):
+        assert factor(each.eval()) == factor(each.train()) == 3
+
+
+def test_an_output_without_logits_is_refused():
+    write({"net.py": network("{'scores': logits}")})
+    assert "not a dict without `logits`" in error_line(RecipeError, built)
+
+
+def test_a_language_model_that_scores_only_the_last_position_without_targets_gets_some(capsys):
+    code = """
+        from torch import nn
+        class Net(nn.Embedding):
+            def __init__(self, vocabulary):
+                super().__init__(vocabulary, vocabulary)
+            def forward(self, tokens, targets=None):
+                logits = super().forward(tokens)
+                if targets is None:
+                    return logits[:, -1:], None
+                return logits, nn.functional.cross_entropy(logits.flatten(0, 1), targets.view(-1))
+    """
+    write({"net.py": code})
+    own = OwnLanguageModel(recipe(), vocabulary=7, positions=16)
+    model = own.make()
+    tokens = torch.tensor([[1, 2, 3], [4, 5, 6]])[:, :-1]
+    assert model(tokens).equal(model.weight[tokens]) and exported(own, model)(tokens).equal(model.weight[tokens])
+    assert "warning" not in capsys.readouterr().err
+
+
+# ---- imports and files ----
+
+THREE = "FACTOR = 3"
+PACKAGES = {"repo/models/__init__.py": "", "repo/models/deep/__init__.py": ""}
+FILE = "repo/models/deep/net.py"
+
+
+@pytest.mark.parametrize(
+    ("parts", "files"),
+    [
+        (dict(top="from ..blocks import FACTOR"), PACKAGES | {"repo/models/blocks.py": THREE}),
+        (dict(top="from ..blocks import FACTOR"), {"repo/models/blocks.py": THREE}),
+        (dict(top="from models.blocks import FACTOR"), {"repo/models/blocks.py": THREE}),
+        (dict(top="from utils import FACTOR"), PACKAGES | {"repo/utils.py": THREE}),
+        (
+            dict(top="import models.blocks; FACTOR = models.blocks.FACTOR"),
+            PACKAGES | {"repo/models/__init__.py": "from .deep.net import Net", "repo/models/blocks.py": THREE},
+        ),
+        (
+            dict(top="from blocks import FACTOR"),
+            {"repo/models/deep/__init__.py": "1 / 0", f"{FILE[:-6]}blocks.py": THREE},
+        ),
+        (dict(lazily="from . import blocks; FACTOR = blocks.FACTOR"), PACKAGES | {f"{FILE[:-6]}blocks.py": THREE}),
+        (dict(lazily="from blocks import FACTOR"), {f"{FILE[:-6]}blocks.py": THREE}),
+        (
+            dict(top="import importlib", lazily="FACTOR = importlib.import_module('blocks').FACTOR"),
+            {f"{FILE[:-6]}blocks.py": THREE},
+        ),
+        (
+            dict(top="FACTOR = 1", lazily="FACTOR = 1\n        if images.min() == -1: from blocks import FACTOR"),
+            {f"{FILE[:-6]}blocks.py": "from inner import FACTOR", f"{FILE[:-6]}inner.py": THREE},
+        ),
+        (
+            dict(top="import sys; sys.path.append('repo/clone'); from models.blocks import FACTOR"),
+            {"repo/clone/models/blocks.py": THREE},
+        ),
+        (
+            dict(top="import pathlib; FACTOR = int((pathlib.Path(__file__).parent / 'a/loading.json').read_text())"),
+            {f"{FILE[:-6]}a/loading.json": "3"},
+        ),
+    ],
+)
+def test_a_file_finds_its_neighbors_in_training_and_in_its_export(parts, files, tmp_path, capsys):
+    sys.path.insert(0, str(REPOSITORY / "benchmarks/cv"))  # as Python does for train.py
+    write(files | {FILE: network(**parts)})
+    own, model = built(f"{FILE}:Net")
+    own.save_sources(Path("exported"))
+    assert factor(model) == 3
+    forget(tmp_path)
+    shutil.rmtree("repo")
+    assert factor(exported(own, model)) == 3 and "warning" not in capsys.readouterr().err
+
+
+def test_a_module_of_the_program_is_found_if_the_user_has_none_of_that_name():
+    sys.path.insert(0, str(REPOSITORY / "benchmarks/asr"))
+    write({"net.py": network("logits", "import pauses")})
+    built()
+    assert Path(sys.modules.pop("pauses").__file__).parent == REPOSITORY / "benchmarks/asr"
+
+
+def test_exports_share_no_modules_with_each_other_or_with_the_script(tmp_path):
+    loaded = []
+    for number in 2, 3:
+        forget(tmp_path)
+        write({"net.py": network(lazily="from layers import FACTOR"), "layers.py": f"FACTOR = {number}"})
+        own, model = built()
+        sys.modules["layers"].FACTOR = 7  # it now stands for the script's own
+        path = [*sys.path]
+        loaded.append(exported(own, model, f"exported-{number}"))
+        assert sys.modules["layers"].FACTOR == 7 and sys.path == path
+    assert [factor(model) for model in loaded] == [2, 3]
+
+
+def test_an_export_draws_what_training_drew_and_leaves_the_callers_generators():
+    draw = "random.random() + numpy.random.rand() + torch.rand(1).item()"
+    write(
+        {
+            "net.py": network(
+                "logits * FACTOR * self.own", f"import random, numpy; FACTOR = {draw}", f"self.own = {draw}"
+            )
+        }
+    )
+    own, model = built()
+    draws = []
+    for load in (lambda: model), (lambda: exported(own, model)):
+        seeded.seed_everything(1)
+        assert load()(IMAGES).equal(model(IMAGES))
+        draws.append((random.random(), np.random.rand(), torch.rand(1).item()))
+    assert draws[0] == draws[1]
+
+
+@pytest.mark.parametrize(
+    ("path", "phrase"),
+    [
+        ("os.path.abspath('far.txt')", "far.txt, which an export lacks"),
+        ("os.path.abspath('code/large.txt')", "large.txt, which an export lacks"),
+        ("'code/near.txt'", "near.txt from the current directory"),
+    ],
+)
+def test_a_file_that_an_export_cannot_supply_is_named(path, phrase, monkeypatch, capsys):
+    monkeypatch.setattr(user_files, "MAX_COPIED_BYTES", 4)
+    write({"far.txt": "3", "code/near.txt": "3", "code/large.txt": "3    "})
+    write({"code/net.py": network(top=f"import os; FACTOR = int(open({path}).read())")})
+    own, _ = built("code/net.py:Net")
+    own.save_sources(Path("exported"))
+    assert phrase in capsys.readouterr().err and phrase in own.loading_code()
+
+
+# ---- code that changes during a run ----
+
+
+def train(learners, number, **keys):
+    """Trains or resumes in a new process, as it were, with a network that multiplies its logits by `number`."""
+    forget(Path.cwd())
+    write({"net.py": network(top="from layers import FACTOR"), "layers.py": f"FACTOR = {number}"})
+    run = Path("run").absolute()
+    run.mkdir(exist_ok=True)
+    given = recipe(checkpoint_every=2, keep=0, eval_own=False, **keys)
+    task = MnistTask(given)
+    with closing(Trainer(given, task, learners, run, checkpoint.newest(run / "checkpoints", print))) as trainer:
+        run_folder.write_task(run, task, trainer.model)
+        trainer.train()
+
+
+def exported_factor(step=None, best=False):
+    export._export(saved_model.load([Path("run")], step, best), Path("exported"), False)
+    return factor(runpy.run_path("exported/usage.py")["model"])
+
+
+@pytest.mark.costly
+def test_each_export_has_the_code_under_which_its_weights_were_saved(learners, capsys):
+    train(learners, 1, max_steps=4)
+    shutil.rmtree("run/checkpoints/step-00000004")  # so the best model is newer than the last checkpoint
+    train(learners, -2, max_steps=4, lr=1e-9)
+    assert "layers.py has changed since step 2" in capsys.readouterr().err
+    train(learners, -3, max_steps=6, lr=1e-9)
+    assert saved_model.load([Path("run")], best=True).step == 4
+    assert [exported_factor(2), exported_factor(4), exported_factor(), exported_factor(best=True)] == [1, -2, -3, 1]
+
+    capsys.readouterr()
+    evaluate("run", "--model=net.py:Net")
+    assert "has changed" not in capsys.readouterr().err
+    evaluate("run", "--model=net.py:Net", "--step=4")
+    assert "layers.py has changed" in capsys.readouterr().err
+
+    for step in 4, 6:
+        shutil.rmtree(f"run/checkpoints/step-0000000{step}")
+    train(learners, -3, max_steps=4, lr=1e-9)
+    assert [exported_factor(2), exported_factor(4)] == [1, -3]

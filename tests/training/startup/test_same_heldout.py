@@ -1,0 +1,106 @@
+"""A task is made under the run's seed, and one whose held-out data differ nevertheless gets a warning."""
+
+import random
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+
+from horovod_dpsgd.job.seeds import seed_everything
+from horovod_dpsgd.training import Recipe, Task
+from horovod_dpsgd.training.startup import same_heldout, seeded, task_checks
+from horovod_dpsgd.training.storage import upgrade
+
+KEYS = dict(task="table", model="mlp", lr=1, batch_size=2, epochs=1)
+ROWS = torch.arange(400.0).view(100, 4).sin()
+
+
+class Table(Task):
+    make_model = train_batches = loss = score = None
+
+    def __init__(self, rows=ROWS[:40], batch_size=16):
+        self.rows = rows
+        self.batch_size = batch_size
+
+    def shard_batches(self, part, shard, shards):
+        return ({"rows": rows, "path": str(id(self))} for rows in self.rows[shard::shards].split(self.batch_size))
+
+
+class Noisy(Table):
+    def __init__(self):
+        super().__init__()
+        self.generators = [np.random.default_rng(), torch.Generator(), random.Random()]
+
+    def draw(self):
+        numpy, own, python = self.generators
+        return [numpy.random(), torch.rand(1, generator=own).item(), python.random(), torch.rand(1).item()]
+
+    def shard_batches(self, part, shard, shards):
+        return ((rows, torch.tensor([self.draw()] * len(rows))) for rows in self.rows.split(16))
+
+
+@pytest.fixture(autouse=True)
+def nothing_said_yet():
+    task_checks.warn_once.cache_clear()
+
+
+def draws(recipe, _may_fetch=False):
+    return random.random(), np.random.rand(), torch.rand(1).item()
+
+
+def test_a_task_draws_by_the_seed_of_its_run():
+    made = [seeded.make_task(Recipe(**KEYS, seed=seed), draws, False) for seed in (0, 1, 0)]
+    assert made[0] == made[2] and not set(made[0]) & set(made[1])
+
+
+def test_the_task_of_an_older_run_draws_by_the_seed_of_its_script(tmp_path):
+    recipe = Recipe(**upgrade.recipe(KEYS | {"format": 14}, tmp_path / "config.yaml"))
+    seed_everything(42)
+    expected = draws(recipe)
+    seed_everything(42)
+    assert seeded.make_task(recipe, draws, False) == expected
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "warns"),
+    [
+        (Table(), Table(ROWS[40:80]), True),
+        (Table(), Table(ROWS[:40].flip(0)), True),
+        (Table(), Table(torch.cat([ROWS[:39], ROWS[99:]])), True),
+        (Table(), Table(batch_size=7), False),
+        (Table(), Table(ROWS[:40] * (1 + 2e-7)), False),
+        (Noisy(), Noisy(), False),
+    ],
+)
+def test_ranks_with_other_heldout_data_get_a_warning(first, second, warns, tmp_path, capsys):
+    ranks = SimpleNamespace(broadcast=lambda _: same_heldout.sketch_of(first), gather=lambda own: [False, own])
+    ranks.all_or_none = ranks.by_first = lambda work, *_: work()
+    learners = SimpleNamespace(fixed_group=SimpleNamespace(without_timeout=lambda: ranks))
+    same_heldout.check(second, Recipe(**KEYS), learners, tmp_path)
+    assert ("warning: rank 1 has other held-out data" in capsys.readouterr().err) == warns
+
+
+def test_a_resume_and_an_evaluation_compare_with_the_start(learners, tmp_path, capsys):
+    recipe = Recipe(**KEYS)
+    same_heldout.check(Table(), recipe, learners, tmp_path)
+    recipe.stored_run = tmp_path
+    same_heldout.check(Table(), recipe, learners, tmp_path)
+    same_heldout.check_stored(Table(), tmp_path)
+    assert not capsys.readouterr().err
+    same_heldout.check(Table(ROWS[1:]), recipe, learners, tmp_path)
+    assert "than the run began with" in capsys.readouterr().err
+    task_checks.warn_once.cache_clear()
+    same_heldout.check_stored(Table(ROWS[1:]), tmp_path)
+    assert "than the run began with" in capsys.readouterr().err
+
+
+def test_the_comparison_consumes_no_random_numbers():
+    tasks = [Noisy(), Noisy()]
+    for task in tasks:
+        task.generators = [np.random.default_rng(1), torch.Generator().manual_seed(1), random.Random(1)]
+    torch.manual_seed(1)
+    expected = tasks[0].draw()
+    torch.manual_seed(1)
+    same_heldout.sketch_of(tasks[1])
+    assert tasks[1].draw() == expected
