@@ -24,7 +24,8 @@ from horovod_dpsgd.system.processes import environment_size
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
 
-WINDOWS_AT_ONCE = 8  # in evaluation
+# A batch is decoded until its last text ends. A CPU gains too little from a large one to pay for that
+WINDOWS_AT_ONCE = {"cpu": 2, "cuda": 8}
 WINDOW_BYTES = 2 * 2**20  # of its features, at most
 ATTEMPTS = 100  # to find a substitute for a batch whose recordings are all damaged
 
@@ -83,6 +84,7 @@ class Transcription(Task):
         self.samples = len(parts.train)
         self.heldout_samples = len(parts.heldout)
         self.model_options = parse(ModelOptions, "model_options", recipe.model_options)
+        self._at_once = WINDOWS_AT_ONCE[recipe.device]
         self._decoder = Decoder(self.whisper, reader.options.pack)
         self._workers = _make_workers(recipe, reader.options.workers)
         self._reported = {each.problem for each in parts.heldout}
@@ -101,7 +103,7 @@ class Transcription(Task):
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         numbers = torch.arange(len(self.parts[part]))[shard::shards]
-        batches = [chosen for chosen in numbers.split(WINDOWS_AT_ONCE) if len(chosen)]
+        batches = [chosen for chosen in numbers.split(self._at_once) if len(chosen)]
         requests = (self._request(part, chosen.tolist(), is_for_training=False) for chosen in batches)
         for decoded, chosen in zip(self._workers.map(self._decoder, requests), batches, strict=True):
             self._report_damage(decoded, "all its words count as errors")
@@ -129,7 +131,7 @@ class Transcription(Task):
         tokens = 0
         texts: list[str] = []
         if decoded.windows:
-            for windows in split(decoded.windows, ceil(len(decoded.windows.features) / WINDOWS_AT_ONCE)):
+            for windows in split(decoded.windows, ceil(len(decoded.windows.features) / self._at_once)):
                 encoded = whisper_model.encode(model, windows.features)  # once, for the loss and for the text
                 logits = model(encoder_outputs=encoded, decoder_input_ids=windows.inputs, use_cache=False).logits
                 loss += float(_summed_loss(logits, windows.targets))
@@ -188,6 +190,6 @@ def _make_workers(recipe: Recipe, count: int | None) -> Workers:
     # Asynchronous learners share a batch counter, so a slow one holds back the batches that it prefetches
     ahead = 1 if ALGORITHMS[recipe.algo].asynchronous else 2
     if count is None:
-        windows = max(WINDOWS_AT_ONCE, ceil(recipe.batch_size / environment_size()))
+        windows = max(WINDOWS_AT_ONCE[recipe.device], ceil(recipe.batch_size / environment_size()))
         count = default_workers(recipe.device, windows * WINDOW_BYTES, ahead)
     return Workers(count, ahead, pin=recipe.device == "cuda")

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import cached_property, partial
-from itertools import chain, groupby, islice
+from itertools import chain, groupby
 from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -130,7 +130,7 @@ class WhisperModel(TrainedModel):
     def _transcribed(self, waiting: Iterator[Piece]) -> Iterator[Piece]:
         """Yield the pieces with their texts, and without their sound. A batch may span several inputs."""
         model = self._make_model()
-        while batch := list(islice(waiting, WINDOWS_AT_ONCE)):
+        for batch in _batches(waiting, WINDOWS_AT_ONCE[self.recipe.device]):
             sounds = [piece.sound for piece in batch if piece.sound is not None]
             texts = []
             if sounds:
@@ -147,6 +147,20 @@ class WhisperModel(TrainedModel):
             return self.loaded(pretrained.saved_model("AutoModelForSpeechSeq2Seq", self.files))
         name = pretrained.with_saved_base(self.recipe.model, self.files).removeprefix(pretrained.PREFIX)
         return self.loaded(lora.adapted_as_saved(whisper_model.read_model(name, may_fetch=True), self.files))
+
+
+def _batches(waiting: Iterator[Piece], size: int) -> Iterator[list[Piece]]:
+    """Yield consecutive pieces of which `size` have sound, or fewer at the end."""
+    batch: list[Piece] = []
+    sounds = 0
+    for piece in waiting:
+        batch.append(piece)
+        sounds += piece.sound is not None
+        if sounds == size:
+            yield batch
+            batch = []
+            sounds = 0
+    yield batch
 
 
 def _row(transcript: Transcript) -> dict[str, str | int | float]:
