@@ -16,6 +16,7 @@ from torch import nn
 
 from benchmarks.common.options import Options
 from horovod_dpsgd.terminal.installed import require
+from horovod_dpsgd.training.storage import trained_tokens
 
 # Mamba's kernels read the weights of these layers directly, past any adapter. peft refuses out_proj in these models
 MAMBA_LAYERS = (".out_proj", ".x_proj", ".dt_proj")
@@ -59,7 +60,9 @@ def never_called(model: nn.Module, forward: Callable[[], object]) -> list[str]:
     return [name for name, module in modules.items() if module not in called]
 
 
-def adapted(model: Any, rank: int, head: Sequence[str] = (), without: Collection[str] = ()) -> nn.Module:
+def adapted(
+    model: Any, rank: int, head: Sequence[str] = (), without: Collection[str] = (), tokens: Sequence[int] = ()
+) -> nn.Module:
     """Return a PeftModel with an adapter at each of the `layers` but the last, or for rank 0 the model itself.
 
     Raises UserError if peft is not installed.
@@ -67,6 +70,7 @@ def adapted(model: Any, rank: int, head: Sequence[str] = (), without: Collection
     Args:
         head: The names of new modules, which are trained in full.
         without: Layers that get no adapter.
+        tokens: For a language model of transformers, those whose rows of the input and output embeddings are trained.
     """
     if not rank:
         return model
@@ -80,9 +84,19 @@ def adapted(model: Any, rank: int, head: Sequence[str] = (), without: Collection
         lora_alpha=2 * rank,
         target_modules=targets,
         modules_to_save=list(head),
+        trainable_token_indices=_token_indices(model, tokens),
         fan_in_fan_out=any(type(module).__name__ == "Conv1D" for module in model.modules()),
     )
     return peft.get_peft_model(model, config)
+
+
+def _token_indices(model: Any, tokens: Sequence[int]) -> dict[str, list[int]] | None:
+    if not tokens:
+        return None
+    embeddings = [model.get_input_embeddings()]
+    if not getattr(model.config, "tie_word_embeddings", False):  # otherwise peft ties the output layer's rows
+        embeddings.append(model.get_output_embeddings())
+    return {name: list(tokens) for name, module in model.named_modules() if module in embeddings}
 
 
 def adapted_as_saved(model: nn.Module, folder: Path) -> nn.Module:
@@ -102,8 +116,10 @@ def save_config(model: Any, folder: Path, task_type: str | None = None, new: Col
     base = str(Path(base).resolve()) if base and Path(base).is_dir() else base
     replace(config, base_model_name_or_path=base, task_type=task_type, inference_mode=True).save_pretrained(str(folder))
     frozen = {key for key, weight in model.named_parameters(remove_duplicate=False) if not weight.requires_grad}
+    tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
     return {
-        re.sub(r"(\.modules_to_save)?\.default\.", ".", key): key  # the file has no adapter names
+        re.sub(r"(\.modules_to_save)?\.default(?=\.|$)", "", key): key  # the file has no adapter names
         for key in model.state_dict()
         if key not in frozen or key.removeprefix("base_model.model.").replace(".base_layer.", ".") in new
+        if not (key in tied and trained_tokens.ROWS in key)
     }

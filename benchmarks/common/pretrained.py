@@ -41,7 +41,18 @@ def read(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
     try:
         return load(name, local_files_only=is_local(name, may_fetch), **options)
     except LIBRARY_ERRORS as error:
+        _check_is_no_adapter(name)
         raise RecipeError(f"model {PREFIX}{name} cannot be read: {error}") from error
+
+
+def _check_is_no_adapter(name: str) -> None:
+    """Raise RecipeError if a folder that was given as the model holds an adapter instead."""
+    folder = Path(name)
+    if (folder / model_folder.ADAPTER_CONFIG).exists() and not (folder / model_folder.MODEL_CONFIG).exists():
+        raise RecipeError(
+            f"model {PREFIX}{name} is a LoRA adapter, not a whole model. To train it further, give the run that it was "
+            "exported from as --init-from RUN, in place of the model. Or save it with peft's merge_and_unload()"
+        )
 
 
 def read_model(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:

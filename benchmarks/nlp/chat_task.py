@@ -2,6 +2,7 @@
 
 import math
 import zlib
+from collections.abc import Callable
 from itertools import groupby
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from benchmarks.nlp import grouping, models, unigram
 from benchmarks.nlp.language_task import HELD_OUT, LanguageTask
 from benchmarks.nlp.loading.token_files import Tokens
 from benchmarks.nlp.loading.tokenizing import ANSWER, FIRST, TOKEN
+from benchmarks.nlp.models import experts
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.pytorch.batches import split
 from horovod_dpsgd.training import Batch
@@ -161,7 +163,8 @@ class ChatTask(LanguageTask):
         return numbers & TOKEN, is_answer, mean_length.repeat(len(samples))  # repeated, so that micro-batches get it
 
     def micro_batches(self, batch: Batch, parts: int) -> list[Batch]:
-        if "ungrouped_batches" in self.recipe.legacy:
+        # Experts are balanced over a micro-batch. A group may be a single conversation, which rightly prefers some
+        if "ungrouped_batches" in self.recipe.legacy or self.balancing_weight:
             return [MicroBatch.of(part) for part in split(batch, parts)]
         _, is_answer, _ = batch
         groups = grouping.by_length(grouping.ends(is_answer), parts, self.recipe.device)
@@ -169,13 +172,19 @@ class ChatTask(LanguageTask):
 
     def _predictions(self, model: nn.Module, batch: Batch) -> tuple[Tensor, Tensor]:
         chats = MicroBatch.of(batch)
-        features, to_logits = models.logits_at(model, chats.tokens, chats.positions)
+        features, to_logits, _ = models.features_at(model, chats.tokens, chats.positions)
         return to_logits(features).float(), chats.targets
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
         chats = MicroBatch.of(batch)
-        features, to_logits = models.logits_at(model, chats.tokens, chats.positions)
+        inputs = experts.inputs(chats.tokens, chats.lengths) if self.balancing_weight else {}
+        features, to_logits, aux_loss = models.features_at(model, chats.tokens, chats.positions, **inputs)
+        loss = self._cross_entropy(features, to_logits, chats)
+        if self.balancing_weight and aux_loss is not None:
+            return experts.with_gradient_of(loss, self.balancing_weight * aux_loss)
+        return loss
 
+    def _cross_entropy(self, features: Tensor, to_logits: Callable[[Tensor], Tensor], chats: MicroBatch) -> Tensor:
         def summed_loss(features: Tensor, targets: Tensor) -> Tensor:
             return F.cross_entropy(to_logits(features).float(), targets, reduction="sum")
 

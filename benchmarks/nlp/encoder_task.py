@@ -10,12 +10,12 @@ from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from benchmarks.common import lora
+from benchmarks.common import lora, pretrained
 from benchmarks.common.loading.labels import MISSING
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.nlp import exporting, grouping
 from benchmarks.nlp.loading.tokenizing import SavedTokenizer
-from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.models import hugging_face, pretrained_head, vocabulary
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
@@ -87,7 +87,16 @@ class EncoderTask(Task):
         """Return these samples of "train", "heldout" or "interim"."""
 
     def make_model(self) -> nn.Module:
-        return make_classifier(self.encoder, self.classes, self.lora_rank, may_fetch=False)
+        model = make_classifier(self.encoder, self.classes, self.lora_rank, may_fetch=False)
+        if not (self.recipe.stored_run or self.recipe.init_from):  # these bring their own head
+            remark = pretrained_head.match(model, self.encoder, self.class_names)
+            if remark:
+                self.say(remark)
+        return model
+
+    def known_tokens(self) -> int:
+        """Return the number of tokens for which the encoder has an embedding."""
+        return vocabulary.size_of(pretrained.read("AutoConfig", self.encoder, may_fetch=False))
 
     def check_init_from(self, folder: Path) -> None:
         if self.tokenizer.is_fast and SavedTokenizer(folder).differs_from(self.tokenizer.backend_tokenizer):

@@ -4,7 +4,7 @@ These implement `Task.save_config` and `Task.loading_code`.
 """
 
 import shutil
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,8 @@ from benchmarks.nlp.loading.tokenizing import END_OF_TEXT, FILE
 from benchmarks.nlp.models import hugging_face, transformer
 from horovod_dpsgd.system.files import write_json
 
+GENERATION_CONFIG = "generation_config.json"
+LOAD_GENERATION_CONFIG = "model.generation_config = GenerationConfig.from_pretrained(folder)\n"
 SAMPLE = "It's 2048 o'clock,  Zoe\u0308!\n\n\tThe end.\n"  # tokenizers with different rules split it differently
 
 
@@ -22,6 +24,9 @@ def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[
     """Write the files of a classifier or a language model of transformers, with or without adapters."""
     if tokenizer is not None:
         tokenizer.save_pretrained(folder)
+    if model.can_generate():
+        folder.mkdir(exist_ok=True)
+        model.generation_config.to_json_file(folder / GENERATION_CONFIG)
     if hasattr(model, "peft_config"):  # no config.json: with one, transformers would load it as a full model
         return lora.save_config(model, folder, "SEQ_CLS" if class_names else "CAUSAL_LM", model.new_weights)
     config = deepcopy(model.config)
@@ -31,8 +36,6 @@ def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[
         config.label2id = {name: index for index, name in enumerate(class_names)}
         config.problem_type = "single_label_classification"
     config.save_pretrained(folder)
-    if model.can_generate():
-        model.generation_config.to_json_file(folder / "generation_config.json")
     tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
     return {key: key for key in model.state_dict() if key not in tied}
 
@@ -49,6 +52,15 @@ def set_special_tokens(model: Any, tokenizer: Any) -> None:
         ends = {tokenizer.eos_token_id, *hugging_face.end_tokens(model.name_or_path)} - {None}
         if ends != {tokenizer.eos_token_id}:
             model.generation_config.eos_token_id = sorted(ends)
+
+
+def add_end_tokens(model: Any, tokens: Iterable[int | None]) -> None:
+    """Let `generate` also stop at these tokens. The model's own stay first, since the first is the default padding."""
+    config = model.generation_config
+    own = hugging_face.listed(config.eos_token_id)
+    ends = [token for token in dict.fromkeys([*own, *tokens]) if token is not None]
+    if ends != own:
+        config.eos_token_id = ends
 
 
 def save_plain_model(model: Any, own: OwnNetwork | None, tokenizer_file: Path | None, folder: Path) -> dict[str, str]:
@@ -75,7 +87,7 @@ def loading_code(model: Any, tokenizer: Any, single_file: bool, class_names: Seq
             "model.load_state_dict(state_dict)\n"
         )
         if model.can_generate():  # chat models list the end of a turn only in this file
-            code += "model.generation_config = GenerationConfig.from_pretrained(folder)\n"
+            code += LOAD_GENERATION_CONFIG
     else:
         code = f"from transformers import {kind}\nmodel = {kind}.from_pretrained(folder)\n"
     return code + _tokenizer_code(tokenizer, model.config.model_type)
@@ -84,16 +96,20 @@ def loading_code(model: Any, tokenizer: Any, single_file: bool, class_names: Seq
 def _adapter_code(model: Any, kind: str, class_names: Sequence[str]) -> str:
     # By default the base would have the type that it is stored in, which need not be the one it had in training
     dtype = str(model.get_input_embeddings().weight.dtype).removeprefix("torch.")
-    code = f"from peft import PeftConfig, PeftModel\nfrom transformers import {kind}\n"
+    imported = kind if class_names else f"{kind}, GenerationConfig"
+    code = f"from peft import PeftConfig, PeftModel\nfrom transformers import {imported}\n"
     options = f"dtype={dtype!r}"
     if class_names:
         code = f"import json\n{code}classes = json.load(open(f'{{folder}}/classes.json', encoding='utf-8'))\n"
-        options += ", id2label=dict(enumerate(classes)), ignore_mismatched_sizes=True"
-    return code + (
-        "base = PeftConfig.from_pretrained(folder).base_model_name_or_path\n"
-        f"model = {kind}.from_pretrained(base, {options})\n"
-        "model = PeftModel.from_pretrained(model, folder)\n"
-    )
+        code += (
+            "labels = dict(id2label=dict(enumerate(classes)), label2id={name: i for i, name in enumerate(classes)})\n"
+        )
+        options += ", **labels, ignore_mismatched_sizes=True"
+    code += "base = PeftConfig.from_pretrained(folder).base_model_name_or_path\n"
+    code += f"model = {kind}.from_pretrained(base, {options})\n"
+    if not class_names:  # the base may not know the end of a turn
+        code += LOAD_GENERATION_CONFIG
+    return code + "model = PeftModel.from_pretrained(model, folder)\n"
 
 
 def _tokenizer_code(tokenizer: Any, model_type: str | None = None) -> str:

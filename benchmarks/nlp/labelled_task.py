@@ -14,7 +14,7 @@ from benchmarks.nlp import unigram
 from benchmarks.nlp.encoder_task import DataOptions, EncoderTask
 from benchmarks.nlp.loading import labelled
 from benchmarks.nlp.loading.split_files import SplitFiles
-from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.models import hugging_face, vocabulary
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training import Batch, Recipe
 from horovod_dpsgd.training.recorded_task import RecordedTask
@@ -37,6 +37,7 @@ class LabelledTask(EncoderTask, RecordedTask):
         options = self.options
         train, heldout, self.class_names = self._samples(data_dir)
         self.tokenizer = hugging_face.encoder_tokenizer(self.encoder, "max_length", options.max_length, may_fetch)
+        vocabulary.check_texts([text for text, _ in (*train, *heldout)], self.tokenizer, self.known_tokens())
         self.groups = self.class_names
         self.samples = len(train)
         self.heldout_samples = len(heldout)

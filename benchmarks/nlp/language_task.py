@@ -17,6 +17,7 @@ from benchmarks.common import interim
 from benchmarks.common.loading.rules import Rules
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.common.own_network import load_code
+from benchmarks.common.wording import abridged
 from benchmarks.nlp import exporting, models, unigram
 from benchmarks.nlp.loading import corpora, dialogues, layouts, token_files
 from benchmarks.nlp.loading.split_files import SplitFiles
@@ -30,11 +31,12 @@ from benchmarks.nlp.loading.tokenizing import (
     for_transformers,
     read_tokenizer,
 )
-from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.models import experts, hugging_face
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task
+from horovod_dpsgd.training.storage import trained_tokens
 from horovod_dpsgd.training.storage.data_record import DataRecord, digest
 
 EVALUATION_LOGITS = {"cpu": 2**24, "cuda": 2**28}  # in a held-out batch
@@ -109,6 +111,8 @@ class LanguageTask(Task):
     own_network: OwnLanguageModel | None = None
     maker: models.Maker
     largest_token: int | None = None  # that occurs in the text
+    token_counts: np.ndarray | None = None  # in the training text
+    balancing_weight = 0.0  # the factor of the experts' balancing loss; `make_model` sets it
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True, scored: Tokens | None = None) -> None:
         self.recipe = recipe
@@ -191,6 +195,7 @@ class LanguageTask(Task):
             block_size = min(block_size, len(tokens.numbers))  # a short text is one block
         self.options = self.options.model_copy(update={"block_size": block_size, "heldout_blocks": None})
         self.classes = tokens.vocabulary
+        self.largest_token = _largest_token(tokens)
         self.heldout = self._samples(tokens, "the data")
         self.unigram_loss = math.nan
         self._choose_evaluated()
@@ -220,6 +225,7 @@ class LanguageTask(Task):
 
         train = self._tokenize(texts.train, "train", self.tokenizing, may_fetch)
         self.tokenizer_file = train.tokenizer_file
+        self.token_counts = train.counts
         self.largest_token = _largest_token(train)
         heldout = None
         if texts.heldout:
@@ -323,10 +329,31 @@ class LanguageTask(Task):
         if self.pretrained and self.largest_token:
             # Some tokenizers have a few more tokens than their pretrained models, for images or padding.
             vocabulary = self.largest_token + 1
-        self.maker = models.find(recipe.model, vocabulary, positions, recipe.model_options, may_fetch)
+        options = models.with_tokens_of(recipe.stored_run, recipe.model_options)
+        self.maker = models.find(recipe.model, vocabulary, positions, options, may_fetch, self._added_tokens())
+
+    def _added_tokens(self) -> list[int]:
+        """Return the special and added tokens of the training text, for LoRA to train those that never were."""
+        has_lora = self.recipe.model_options.get("lora_rank")
+        if self.token_counts is None or not has_lora or "frozen_embeddings" in self.recipe.legacy:
+            return []
+        added = sorted(self._tokenizer.added_tokens_decoder)
+        return [token for token in added if token < len(self.token_counts) and self.token_counts[token]]
 
     def make_model(self) -> nn.Module:
-        return self.maker()
+        model = self.maker()
+        remarks = []
+        if "unbalanced_experts" not in self.recipe.legacy:
+            self.balancing_weight, remark = experts.balancing_weight(model)
+            remarks.append(remark)
+        tokens = trained_tokens.of_model(model)
+        if tokens and self._tokenizer is not None:
+            names = abridged(self._tokenizer.convert_ids_to_tokens(tokens))
+            remarks.append(f"LoRA also trains the embeddings of {names} (model_options.trained_tokens)")
+        if not self.recipe.stored_run:
+            for remark in filter(None, remarks):
+                self.say(remark)
+        return model
 
     def load_config(self, folder: Path) -> None:
         """Keep the configuration that an earlier version gave to a model hf:NAME which is trained from scratch."""
@@ -352,6 +379,9 @@ class LanguageTask(Task):
             return tensors
         if self._tokenizer is not None and not self.pretrained:
             exporting.set_special_tokens(model, self._tokenizer)
+        if self._tokenizer is not None:
+            closing = self.records.closing_tokens() if self.records else []
+            exporting.add_end_tokens(model, [self._tokenizer.eos_token_id, *closing])
         return exporting.save_config(model, self._tokenizer, folder)
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
@@ -406,8 +436,16 @@ class LanguageTask(Task):
         return logits.flatten(0, 1).float(), targets.flatten()
 
     def loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        if self.balancing_weight:
+            return self._balanced_loss(model, batch)
         logits, targets = self._predictions(model, batch)
         return F.cross_entropy(logits, targets)
+
+    def _balanced_loss(self, model: nn.Module, batch: Batch) -> Tensor:
+        (tokens,) = batch
+        output = model(input_ids=tokens[:, :-1], use_cache=False, **experts.inputs())
+        loss = F.cross_entropy(output.logits.flatten(0, 1).float(), tokens[:, 1:].flatten())
+        return experts.with_gradient_of(loss, self.balancing_weight * output.aux_loss)
 
     def score(self, model: nn.Module, batch: Batch) -> Score:
         logits, targets = self._predictions(model, batch)

@@ -15,8 +15,8 @@ from benchmarks.nlp.encoder_task import EncoderTask
 from benchmarks.nlp.loading import layouts, token_files
 from benchmarks.nlp.loading.texts import Text, WholeText
 from benchmarks.nlp.loading.tokenizing import ExistingTokenizer, TokenizerSource
-from benchmarks.nlp.models import hugging_face
-from horovod_dpsgd.errors import DataError
+from benchmarks.nlp.models import hugging_face, vocabulary
+from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch
 
@@ -38,6 +38,9 @@ class PassageTask(EncoderTask):
             )
         self.class_names = tuple(file.stem for file in train_files)
         self.tokenizer = hugging_face.encoder_tokenizer(self.encoder, "block_size", self.options.block_size, may_fetch)
+        longest = self.tokenizer.model_max_length
+        if longest < self.options.block_size:
+            raise RecipeError(f"model {self.recipe.model} takes {longest} tokens: lower data_options.block_size")
 
         train = self._passages(train_files, None, may_fetch)
         heldout = self._passages(heldout_files, self.options.heldout_blocks, may_fetch)
@@ -71,6 +74,7 @@ class PassageTask(EncoderTask):
             say(f"read {layouts.listed(files)} as running text: {used} passages are used, equally many of each class")
 
         passages = np.pad(chosen, ((0, 0), (1, 1)), constant_values=special_tokens)  # [CLS] before, [SEP] after
+        vocabulary.check_tokens([passages.max()], self.tokenizer, self.known_tokens())
         labels = torch.arange(len(texts)).repeat_interleave(per_class)
         return torch.from_numpy(passages), labels
 

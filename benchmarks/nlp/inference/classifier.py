@@ -24,7 +24,7 @@ from benchmarks.nlp.labelled_task import find_files
 from benchmarks.nlp.loading import labelled, layouts
 from benchmarks.nlp.loading.texts import Text
 from benchmarks.nlp.loading.tokenizing import for_transformers
-from benchmarks.nlp.models import hugging_face
+from benchmarks.nlp.models import hugging_face, vocabulary
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
@@ -88,10 +88,20 @@ class TextClassifier(TextModel, RecordedClassifier):
     def _evaluate_samples(self, samples: Sequence[Sample], source: str, learners: Learners) -> Evaluation:
         own = samples[learners.rank :: learners.size]
         batches = (self._batch(own[at : at + EVALUATION_BATCH]) for at in range(0, len(own), EVALUATION_BATCH))
-        logits = self._logits(self._make_model(), batches)
+        model = self._make_model()
+        self._check_vocabulary([text for text, _ in samples], model)  # of all ranks, so that all raise
+        logits = self._logits(model, batches)
         name = f"{len(samples):,} samples from {source}"
         evaluation = classification.evaluate(logits, self._classes, name, len(samples), learners)
         return evaluation._replace(trained_on=self._trained_on(samples))
+
+    def _check_vocabulary(self, texts: Sequence[Any], model: Any) -> None:
+        """Raise DataError if these texts or passages have a token that the model lacks."""
+        known = vocabulary.size_of(model.config)
+        if texts and isinstance(texts[0], str):
+            vocabulary.check_texts(texts, self._tokenizer, known)
+        else:
+            vocabulary.check_tokens(map(np.max, texts), self._tokenizer, known)
 
     def _trained_on(self, samples: Sequence[Sample]) -> int:
         texts = (text for text, _ in samples)
@@ -138,7 +148,7 @@ class TextClassifier(TextModel, RecordedClassifier):
 
     def predict(self, request: Request) -> Iterator[Prediction]:
         model = self._make_model()
-        texts = inputs.read(request, [self._options.text_column, "text"])
+        texts = self._readable_inputs(request, model)
         truncated = 0
         while some := list(islice(texts, EVALUATION_BATCH)):
             encoded = self._encoded([each.text.strip() for each in some])
@@ -151,15 +161,30 @@ class TextClassifier(TextModel, RecordedClassifier):
         if truncated:
             say(f"{truncated:,} of the texts were classified by their first {self._tokenizer.model_max_length} tokens")
 
+    def _readable_inputs(self, request: Request, model: Any) -> Iterator[inputs.Input]:
+        """Yield the inputs, but skip those with a token that the model lacks."""
+        lacks_tokens = len(self._tokenizer) > vocabulary.size_of(model.config)
+        for each in inputs.read(request, [self._options.text_column, "text"]):
+            try:
+                if lacks_tokens:
+                    self._check_vocabulary([each.text.strip()], model)
+            except DataError as problem:
+                request.skip(f"{each.source}: {problem}")
+            else:
+                yield each
+
     def _encoded(self, texts: Sequence[str]) -> Any:
         return self._tokenizer(list(texts), padding=True, truncation=True, return_tensors="pt")
 
     def _make_model(self) -> nn.Module:
         if self.has_config:
-            return self.loaded(pretrained.saved_model("AutoModelForSequenceClassification", self.files))
-        encoder = self.recipe.model.removeprefix(hugging_face.PREFIX)
-        options = self.recipe.model_options
-        return self.loaded(make_classifier(encoder, len(self._classes), options.get("lora_rank", 0), may_fetch=True))
+            model = pretrained.saved_model("AutoModelForSequenceClassification", self.files)
+        else:
+            encoder = self.recipe.model.removeprefix(hugging_face.PREFIX)
+            lora_rank = self.recipe.model_options.get("lora_rank", 0)
+            model = make_classifier(encoder, len(self._classes), lora_rank, may_fetch=True)
+        hugging_face.limit_length(self._tokenizer, model)  # an older run may have saved a higher limit
+        return self.loaded(model)
 
     @cached_property
     def _classes(self) -> list[str]:

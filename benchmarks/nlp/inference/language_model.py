@@ -12,7 +12,7 @@ from benchmarks.common import pretrained
 from benchmarks.common.inputs import with_cells
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part, progress
-from benchmarks.nlp import models
+from benchmarks.nlp import exporting, models
 from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.generation import Continuation
@@ -30,7 +30,7 @@ from benchmarks.nlp.loading.tokenizing import (
     for_transformers,
     read_tokenizer,
 )
-from benchmarks.nlp.models import hugging_face, output_layer
+from benchmarks.nlp.models import experts, hugging_face, output_layer, vocabulary
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, ModelError
 from horovod_dpsgd.job.learners import Learners
@@ -67,7 +67,14 @@ class LanguageModel(TextModel):
         if not data_dir and (split == "train" or self.recipe.synthetic):
             return super().evaluate_data(None, split, learners)
         task = self.read_together(lambda: self._task_on(data_dir, split, learners.rank == 0), learners)
-        return self._score(self._make_model(), task, "heldout", self._encoder, task.data, learners)
+        model = self._make_model()
+        self._check_vocabulary([task.largest_token or 0], model)
+        return self._score(model, task, "heldout", self._encoder, task.data, learners)
+
+    def _check_vocabulary(self, tokens: list[int], model: Any) -> None:
+        """Raise DataError if a pretrained model lacks one of the tokens. Others have all of their tokenizer's."""
+        if self.recipe.model_options.get("pretrained") and not models.is_plain(model):
+            vocabulary.check_tokens(tokens, self._tokenizer, vocabulary.size_of(model.config))
 
     def _task_on(self, data_dir: Path | None, split: str | None, speaks: bool) -> LanguageTask:
         data = data_dir or self.recipe.data_dir or corpora.fetched_wikitext(may_fetch=True)
@@ -130,14 +137,15 @@ class LanguageModel(TextModel):
         for each in inputs.read(request, [*self._options.columns()[:1], *PROMPT_COLUMNS]):
             is_question = self._is_chat or messages.is_chat(each.text)
             try:
-                prompt, closing = self._question(each) if is_question else (self._beginning(each.text), set())
+                prompt, closing = self._question(each) if is_question else (self._beginning(each.text), [])
+                self._check_vocabulary(prompt, model)
             except DataError as problem:
                 request.skip(f"{each.source}: {problem}")
                 continue
             if len(prompt) > context:
                 say(f"warning: {each.source} has {len(prompt):,} tokens, and the model reads only the last {context:,}")
             request.stream("" if is_question else each.text)
-            new = Continuation(prompt or self._beginning("\n") or [0], ends | closing, spelling, request)
+            new = Continuation(prompt or self._beginning("\n") or [0], ends.union(closing), spelling, request)
             new.generate(model, context)
             reason = "stop" if new.has_ended else "length"
             fields = {"input": each.source, "prompt": each.text, "text": new.text, "finish_reason": reason}
@@ -151,7 +159,9 @@ class LanguageModel(TextModel):
         else:
             if self.recipe.model_options.get("pretrained"):
                 context = getattr(model.config.get_text_config(), "max_position_embeddings", None) or context
-            place = str(self.files) if self.has_config else self.recipe.model.removeprefix(hugging_face.PREFIX)
+            place = str(self.files)
+            if not (self.has_config or (self.files / exporting.GENERATION_CONFIG).exists()):  # as in older adapters
+                place = self.recipe.model.removeprefix(hugging_face.PREFIX)
             ends = {self._tokenizer.eos_token_id, *hugging_face.end_tokens(place)}
             inner = model.get_base_model() if hasattr(model, "peft_config") else model
             inner.generation_config = type(inner.generation_config)()
@@ -166,16 +176,12 @@ class LanguageModel(TextModel):
         last = max((index for index, sequence in enumerate(encoding.sequence_ids) if sequence is not None), default=0)
         return encoding.ids[: last + 1]
 
-    def _question(self, given: inputs.Input) -> tuple[list[int], set[int]]:
+    def _question(self, given: inputs.Input) -> tuple[list[int], list[int]]:
         """Return the tokens that precede the answer in training, and the special token that ends it, if any."""
         template = self._tokenizer.chat_template
-        tokenizer = self._encoder.tokenizer
         records = dialogues.Dialogues((), None, (), [given.column], self._tokenizer, template, answers_only=True)
         part = records.with_open_answer(given.text, given.others)
-        ((start, end),) = part.answers
-        encoding = tokenizer.encode(part.text[:end], add_special_tokens=False)
-        first = next(index for index, (_, token_end) in enumerate(encoding.offsets) if token_end > start)
-        return encoding.ids[:first], {token for token in encoding.ids[-1:] if not tokenizer.decode([token])}
+        return dialogues.prompt_and_closing(part, self._encoder.tokenizer)
 
     # ---- the run's files ----
 
@@ -184,11 +190,12 @@ class LanguageModel(TextModel):
             return self.built(OwnLanguageModel(self.recipe, self._encoder.vocabulary, self._options.block_size).build)
         if self.has_config:
             model = pretrained.saved_model("AutoModelForCausalLM", self.files)
+            experts.take_switch(model)
             output_layer.probe(model)
             return self.loaded(model)
-        options = self.recipe.model_options
-        vocabulary = 0 if options.get("pretrained") else self._encoder.vocabulary  # a pretrained model keeps its own
-        return self.loaded(models.find(self.recipe.model, vocabulary, self._options.block_size, options)())
+        options = models.with_tokens_of(self.run, self.recipe.model_options)
+        tokens = 0 if options.get("pretrained") else self._encoder.vocabulary  # a pretrained model keeps its own
+        return self.loaded(models.find(self.recipe.model, tokens, self._options.block_size, options)())
 
     @cached_property
     def _encoder(self) -> Encoder:

@@ -115,6 +115,16 @@ class Dialogues(Text):
             raise DataError("; ".join(part.warnings))
         return part._replace(answers=part.answers[-1:])
 
+    def closing_tokens(self) -> list[int]:
+        """Return the special token with which the chat template ends an answer, if there is one."""
+        if not self.template:
+            return []
+        try:
+            part = replace(self, answers_only=True).with_open_answer("a", {})
+        except DataError:  # the template renders no answer to a plain question, so `predict` stops at none either
+            return []
+        return prompt_and_closing(part, self.tokenizer.backend_tokenizer)[1]
+
     def _rendered(self, values: Sequence[Any], others: dict[str, Any]) -> Part:
         """Render the values in `columns`. The record's other columns are removed from `others` as they are used."""
         if len(values) == 1:
@@ -177,6 +187,19 @@ class Dialogues(Text):
         if any(not conversation.text.endswith(self._special_tokens, *span) for span in answers):
             warnings.add("the chat template ends an answer without a special token, so the model may not learn to stop")
         return Part(_paragraphs(conversation.text), ends=False, answers=answers, warnings=sorted(warnings))
+
+
+def prompt_and_closing(part: Part, tokenizer: Any) -> tuple[list[int], list[int]]:
+    """Return the tokens that precede an open answer, and the special token that ends it, if there is one.
+
+    Args:
+        part: The result of `Dialogues.with_open_answer`.
+        tokenizer: One of the `tokenizers` library.
+    """
+    ((start, end),) = part.answers
+    encoding = tokenizer.encode(part.text[:end], add_special_tokens=False)
+    first = next(index for index, (_, token_end) in enumerate(encoding.offsets) if token_end > start)
+    return encoding.ids[:first], [token for token in encoding.ids[-1:] if not tokenizer.decode([token])]
 
 
 def _take(columns: dict[str, Any], name: str, kind: type) -> Any:

@@ -11,21 +11,23 @@ weights ("normal", N(0, 0.02)). The tutorial has random gains, and this may be w
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Literal
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
 
 import torch
-from pydantic import model_validator
+from pydantic import NonNegativeInt, model_validator
 from torch import Tensor, nn
 
 from benchmarks.common import lora
 from benchmarks.common.options import parse
 from benchmarks.common.pretrained import checkpoint_activations
-from benchmarks.nlp.models import hugging_face, output_layer
+from benchmarks.nlp.models import hugging_face, output_layer, untrained_tokens
 from benchmarks.nlp.models.transformer import Shape, Transformer
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.storage import trained_tokens
 
 GAIN_STD = 0.02
 Maker = Callable[[], nn.Module]  # returns a new model, whose weights depend on PyTorch's current random state
@@ -37,11 +39,13 @@ class CommonOptions(lora.Tuning):
     Attributes:
         base_dtype: The type of the weights that LoRA freezes. Trained weights are always float32.
         activation_checkpointing: Recompute activations in the backward pass, to save memory.
+        trained_tokens: The tokens whose embeddings LoRA trains too (default: those that `find` finds untrained).
     """
 
     layer_norm_init: Literal["normal", "ones"] | None = None  # None: the model's default
     base_dtype: Literal["float32", "bfloat16"] = "float32"
     activation_checkpointing: bool = False
+    trained_tokens: list[NonNegativeInt] | None = None
 
     @model_validator(mode="after")
     def _trains_in_float32(self) -> CommonOptions:
@@ -49,14 +53,28 @@ class CommonOptions(lora.Tuning):
             raise ValueError("base_dtype is for frozen weights: set lora_rank, or use --amp to compute in bfloat16")
         return self
 
+    @model_validator(mode="after")
+    def _selects_tokens_for_lora(self) -> CommonOptions:
+        if self.trained_tokens and not self.lora_rank:
+            raise ValueError("trained_tokens is for LoRA: without lora_rank, all embeddings are trained")
+        return self
 
-def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], may_fetch: bool = True) -> Maker:
+
+def find(
+    name: str,
+    vocabulary: int,
+    positions: int,
+    options: dict[str, Any],
+    may_fetch: bool = True,
+    added_tokens: Sequence[int] = (),
+) -> Maker:
     """Return a function that makes the model with this name and these options, for blocks of up to `positions` tokens.
 
     Raises RecipeError for an unknown name, and for an unknown or invalid option.
 
     Args:
         may_fetch: Whether `hf:` models may be downloaded from the hub.
+        added_tokens: The special and added tokens in the data. LoRA trains the embeddings of those that look untrained.
     """
     common = _common(options)
     others = {key: value for key, value in options.items() if key not in CommonOptions.model_fields}
@@ -78,7 +96,7 @@ def find(name: str, vocabulary: int, positions: int, options: dict[str, Any], ma
     else:
         raise RecipeError(f"unknown model {name!r}: choose transformer, gpt2, hf:NAME_OR_FOLDER or FILE.py:NAME")
     maker = partial(hugging_face.make, config, place if common.pretrained else None, getattr(torch, common.base_dtype))
-    return partial(_make, maker, common)
+    return partial(_make, maker, common, added_tokens)
 
 
 def from_legacy_config(config: Any, options: dict[str, Any]) -> Maker:
@@ -91,7 +109,7 @@ def _common(options: dict[str, Any]) -> CommonOptions:
     return parse(CommonOptions, "model_options", given)
 
 
-def _make(maker: Maker, options: CommonOptions) -> nn.Module:
+def _make(maker: Maker, options: CommonOptions, added_tokens: Sequence[int] = ()) -> nn.Module:
     model: Any = maker()
     for gain in layer_norm_gains(model):
         if options.layer_norm_init == "normal":
@@ -106,7 +124,27 @@ def _make(maker: Maker, options: CommonOptions) -> nn.Module:
         else:
             say(f"warning: {type(model).__name__} has no activation checkpointing, so all activations are kept")
     frozen = [name for name in lora.layers(model) if not model.get_submodule(name).weight.requires_grad]
-    return lora.adapted(model, options.lora_rank, without=frozen)
+    tokens = _trained_tokens(model, options, added_tokens)
+    return lora.adapted(model, options.lora_rank, without=frozen, tokens=tokens)
+
+
+def _trained_tokens(model: Any, options: CommonOptions, added_tokens: Sequence[int]) -> list[int]:
+    if not options.lora_rank:
+        return []
+    if options.trained_tokens is None:
+        return untrained_tokens.among(model, added_tokens)
+    known = len(model.get_output_embeddings().weight)
+    if max(options.trained_tokens, default=0) >= known:
+        raise RecipeError(f"model_options.trained_tokens: the model's tokens are numbered below {known}")
+    return sorted(set(options.trained_tokens))
+
+
+def with_tokens_of(run: Path | None, options: dict[str, Any]) -> dict[str, Any]:
+    """Return a model's options with the `trained_tokens` that a stored run has chosen, if there is one."""
+    tokens = run and trained_tokens.of_run(run)
+    if tokens is None:
+        return options
+    return options | {"trained_tokens": tokens}
 
 
 def layer_norm_gains(model: nn.Module) -> list[Tensor]:
@@ -127,16 +165,38 @@ def logits(model: nn.Module, tokens: Tensor) -> Tensor:
     return model(tokens) if is_plain(model) else model(input_ids=tokens, use_cache=False).logits
 
 
-def logits_at(model: nn.Module, tokens: Tensor, positions: Tensor) -> tuple[Tensor, Callable[[Tensor], Tensor]]:
-    """Return features [N, -] at these indices into `tokens.flatten()`, and a function that makes logits of them.
+class Features(NamedTuple):
+    """A model's output at some positions.
 
-    The features are hidden states if the model allows it, so that only a few logits need to exist at a time.
+    Attributes:
+        values: Hidden states [N, -] if the model allows it, so that only a few logits need to exist at a time.
+        to_logits: The function that makes logits of them.
+        aux_loss: The balancing loss of its experts, if that was requested.
     """
+
+    values: Tensor
+    to_logits: Callable[[Tensor], Tensor]
+    aux_loss: Tensor | None = None
+
+
+def features_at(model: nn.Module, tokens: Tensor, positions: Tensor, **inputs: Any) -> Features:
+    """Return the features at these indices into `tokens.flatten()`. A model of transformers also gets `inputs`."""
     inner = _unwrapped(model)
-    if not output_layer.is_separable(inner):
-        return logits(model, tokens).flatten(0, 1).index_select(0, positions), nn.Identity()
-    hidden = output_layer.hidden_states(model, tokens)
-    return hidden.flatten(0, 1).index_select(0, positions), partial(output_layer.logits, inner)
+    if is_plain(model):
+        return Features(_select(model(tokens), positions), nn.Identity())
+    if output_layer.is_separable(inner):
+        output = output_layer.forward_without(model, tokens, **inputs)
+        values = output.hidden_states[-1]
+        to_logits: Callable[[Tensor], Tensor] = partial(output_layer.logits, inner)
+    else:
+        output = model(input_ids=tokens, use_cache=False, **inputs)
+        values = output.logits
+        to_logits = nn.Identity()
+    return Features(_select(values, positions), to_logits, getattr(output, "aux_loss", None))
+
+
+def _select(values: Tensor, positions: Tensor) -> Tensor:
+    return values.flatten(0, 1).index_select(0, positions)
 
 
 def _unwrapped(model: nn.Module) -> nn.Module:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from copy import deepcopy
 from itertools import cycle, islice
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -11,6 +12,7 @@ import torch
 from torch import nn
 
 from benchmarks.common.pretrained import LIBRARY_ERRORS, PREFIX, is_local, library, read, read_model, saved_config
+from benchmarks.nlp.models import experts
 from horovod_dpsgd.errors import DataError, RecipeError
 
 if TYPE_CHECKING:
@@ -42,17 +44,28 @@ def named_config(
     config = read("AutoConfig", name, may_fetch)
     if pretrained and may_fetch:  # puts it into the cache for the others. In its stored type it takes least memory
         read_model("AutoModelForCausalLM", name, may_fetch, dtype="auto")
-    if not pretrained:
+    options = experts.completed(options)
+    if pretrained:
+        _configure_pretrained(config.get_text_config(), name, vocabulary, options)
+    else:
         config = _fitted(_language_part(config), vocabulary, options)
-    elif options:
-        raise RecipeError(f"model_options: {', '.join(options)} cannot be set for pretrained weights")
-    elif (known := config.get_text_config().vocab_size) < vocabulary:
-        raise RecipeError(
-            f"model {PREFIX}{name} knows {known} tokens, but the text has {vocabulary}: "
-            "set data_options.tokenizer to the model's own"
-        )
     _check_positions(config, PREFIX + name, positions)
     return config
+
+
+def _configure_pretrained(config: PretrainedConfig, name: str, vocabulary: int, options: dict[str, Any]) -> None:
+    refused = [key for key in options if key not in experts.OPTIONS or not hasattr(config, key)]
+    if refused:
+        raise RecipeError(f"model_options: {', '.join(refused)} cannot be set for pretrained weights")
+    if config.vocab_size < vocabulary:
+        raise RecipeError(
+            f"model {PREFIX}{name} knows {config.vocab_size} tokens, but the text has {vocabulary}: "
+            "set data_options.tokenizer to the model's own"
+        )
+    try:
+        config.update(options)
+    except Exception as error:  # the checks of its fields have their own exception classes
+        raise RecipeError(f"model_options: {error}") from error
 
 
 def model_type(name: str, may_fetch: bool) -> str:
@@ -66,6 +79,11 @@ def end_tokens(name: str) -> list[int]:
         ends = read("GenerationConfig", name, may_fetch=True).eos_token_id
     except RecipeError:  # that file is optional
         ends = getattr(read("AutoConfig", name, may_fetch=False).get_text_config(), "eos_token_id", None)
+    return listed(ends)
+
+
+def listed(ends: int | list[int] | None) -> list[int]:
+    """Return the `eos_token_id` of a configuration as a list."""
     if ends is None:
         return []
     return ends if isinstance(ends, list) else [ends]
@@ -104,6 +122,7 @@ def _language_part(config: PretrainedConfig) -> PretrainedConfig:
 
 def make(config: PretrainedConfig, pretrained_name: str | None = None, dtype: torch.dtype = torch.float32) -> nn.Module:
     """Return a model with new weights, or with those of `pretrained_name`. Raises RecipeError if it is not causal."""
+    config = deepcopy(config)  # the model may change it
     try:
         if pretrained_name is None:
             model = library().AutoModelForCausalLM.from_config(config, dtype=dtype)
@@ -115,6 +134,7 @@ def make(config: PretrainedConfig, pretrained_name: str | None = None, dtype: to
             model.requires_grad_(False)
             for part in (model.get_decoder(), model.get_output_embeddings()):
                 part.requires_grad_(True)
+        experts.take_switch(model)
         causal = is_causal(model)
     except LIBRARY_ERRORS as error:
         raise RecipeError(f"transformers cannot make this {config.model_type} model: {error}") from error
@@ -145,9 +165,9 @@ def reloaded_tokenizer(tokenizer: Any, model_type: str) -> Any:
 
 
 def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: bool) -> Any:
-    """Return the tokenizer of a pretrained encoder. It truncates to `length`, by default to what the model takes.
+    """Return the tokenizer of a pretrained encoder. It truncates to `length`, or to what the model takes.
 
-    Raises RecipeError if the model is no encoder, or takes fewer tokens.
+    Raises RecipeError if the model is no encoder, or has fewer positions than `length`.
 
     Args:
         option: The name of `length` in data_options.
@@ -159,7 +179,24 @@ def encoder_tokenizer(name: str, option: str, length: int | None, may_fetch: boo
     positions = getattr(config, "max_position_embeddings", USUAL_LENGTH)
     tokenizer.model_max_length = length or min(positions, tokenizer.model_max_length, USUAL_LENGTH)
     _check_positions(config, PREFIX + name, tokenizer.model_max_length, option)
+    try:
+        with torch.device("meta"):
+            limit_length(tokenizer, library().AutoModelForSequenceClassification.from_config(config))
+    except LIBRARY_ERRORS as error:
+        raise RecipeError(f"transformers cannot make a classifier of model {PREFIX}{name}: {error}") from error
     return tokenizer
+
+
+def limit_length(tokenizer: Any, encoder: nn.Module) -> None:
+    """Let the tokenizer truncate to the positions that an encoder can use, if it allows more.
+
+    RoBERTa and its kin number the tokens from the position after that of the padding. No configuration says so.
+    """
+    for name, table in encoder.named_modules():
+        padding = getattr(table, "padding_idx", None)
+        if name.endswith(".position_embeddings") and padding is not None:
+            usable = len(table.get_parameter("weight")) - padding - 1
+            tokenizer.model_max_length = min(tokenizer.model_max_length, usable)
 
 
 def classifier(name: str, classes: int, may_fetch: bool) -> Any:

@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 
-def hidden_states(model: Any, tokens: Tensor) -> Tensor:
-    """Return the output layer's input [B, T, width] for tokens [B, T]. The model may be wrapped."""
-    return model(input_ids=tokens, use_cache=False, output_hidden_states=True, logits_to_keep=1).hidden_states[-1]
+def forward_without(model: Any, tokens: Tensor, **inputs: Any) -> Any:
+    """Return an output whose last `hidden_states` are the output layer's input. The model may be wrapped."""
+    return model(input_ids=tokens, use_cache=False, output_hidden_states=True, logits_to_keep=1, **inputs)
 
 
 def logits(model: Any, hidden: Tensor) -> Tensor:

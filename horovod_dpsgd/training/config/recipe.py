@@ -50,6 +50,8 @@ Legacy = Literal[
     "unbounded_evaluations",  # evaluations during the run read the whole held-out set
     "format_13_layouts",  # data are found by the rules of format 13, unless those of format 12 apply
     "ungrouped_batches",  # texts are not grouped by length, which would draw other masks for dropout
+    "frozen_embeddings",  # LoRA trains no embeddings of untrained tokens
+    "unbalanced_experts",  # a mixture of experts gets no balancing loss
     "unseeded_task",  # the task is made with the random state that its script has left
 ]
 

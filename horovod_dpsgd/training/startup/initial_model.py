@@ -12,7 +12,14 @@ from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup import batch_norm, seeded
-from horovod_dpsgd.training.storage import best_model, frozen_base, model_folder, run_folder, saved_model
+from horovod_dpsgd.training.storage import (
+    best_model,
+    frozen_base,
+    model_folder,
+    run_folder,
+    saved_model,
+    trained_tokens,
+)
 from horovod_dpsgd.training.task import Task
 
 
@@ -36,7 +43,7 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
 
 def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
     """Load the mean weights of a run. The rows of its output layer follow the names of their classes."""
-    saved = saved_model.load([place])
+    saved = trained_tokens.extended(saved_model.load([place]), model)
     own = model.state_dict()
     different = own.keys() ^ (saved.weights | saved.left_out).keys()
     if different:

@@ -87,7 +87,7 @@ def _recipe_to_14(keys: Keys) -> Keys:
 
 
 def _recipe_to_15(keys: Keys) -> Keys:
-    return _with_legacy(keys, "ungrouped_batches", "unseeded_task")
+    return _with_legacy(keys, "ungrouped_batches", "frozen_embeddings", "unbalanced_experts", "unseeded_task")
 
 
 def _with_legacy(keys: Keys, *names: str) -> Keys:
