@@ -7,11 +7,13 @@ OUTPUTS_ALIAS = "num_classes"  # as torchvision and timm call the size of the ou
 MAX_IMAGE_CHANNELS = 4
 
 
-def candidates(signature: inspect.Signature, sizes: dict[str, int], outputs: str, options: dict[str, Any]) -> list[Any]:
+def candidates(
+    signature: inspect.Signature, sizes: dict[str, int], outputs: str, options: dict[str, Any]
+) -> list[dict[str, Any]]:
     """Return the sets of keyword arguments to try, in their order. Raises TypeError if the function takes none.
 
     A function with `**kwargs` gets all sizes. But many pass them on to a class that knows only `num_classes`, as those
-    of torchvision do, so the second set has only what the signature names.
+    of torchvision do. So the later sets have that name, and fewer of the sizes that the signature does not name.
 
     Args:
         outputs: Which of the `sizes` is that of the output.
@@ -22,7 +24,8 @@ def candidates(signature: inspect.Signature, sizes: dict[str, int], outputs: str
     alias = {} if outputs in parameters else {OUTPUTS_ALIAS: sizes[outputs]}
     if OUTPUTS_ALIAS in parameters:
         named |= alias
-    found = [sizes | named, named | alias] if takes_all else [named]
+    unambiguous = {name: size for name, size in sizes.items() if name not in (outputs, "channels")}
+    found = [sizes | named, unambiguous | named | alias, named | alias] if takes_all else [named]
     signature.bind(**found[0] | options)
     return [arguments | options for arguments in found]
 

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 
 from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.training.storage.earlier_code import PACKAGE
 
-PACKAGE = "exported_network"
 OWN_IMPORT = re.compile(r"^from ((?:benchmarks|horovod_dpsgd)[\w.]*\.(\w+)) import", re.MULTILINE)
 FORGET_OTHER_COPIES = f"""import sys
 for loaded in [name for name in sys.modules if name.startswith("{PACKAGE}.")]:

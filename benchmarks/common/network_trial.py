@@ -88,7 +88,7 @@ def _copy(model: nn.Module, build: Callable[[], nn.Module], seed: int) -> nn.Mod
     """Return a network with the weights of `model`, as loading a checkpoint gives it, or None if it shares any."""
     with seeded(seed):
         copy = build()
-    if {id(weight) for weight in copy.parameters()} & {id(weight) for weight in model.parameters()}:
+    if _addresses(copy) & _addresses(model):
         return None
     copy.load_state_dict(model.state_dict())
     with seeded(0), torch.no_grad():
@@ -96,6 +96,11 @@ def _copy(model: nn.Module, build: Callable[[], nn.Module], seed: int) -> nn.Mod
             if weight.dim() > 1 and weight.is_floating_point() and not weight.any():
                 weight.normal_(std=FILLING_STD)  # a layer that starts at zero would hide all before it
     return copy.train().eval()  # some networks empty their caches in train()
+
+
+def _addresses(model: nn.Module) -> set[int]:
+    tensors = [*model.parameters(), *model.buffers()]
+    return {tensor.data_ptr() for tensor in tensors if tensor.layout is torch.strided and tensor.numel()}
 
 
 @torch.no_grad()

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.common import network_arguments, network_loader, network_outputs, network_source, network_trial
-from benchmarks.common.network_source import PACKAGE, call_code
+from benchmarks.common.network_source import call_code
 from benchmarks.common.user_code import UserCode
 from benchmarks.common.user_files import MAX_COPIED_BYTES
 from horovod_dpsgd.errors import RecipeError
@@ -23,7 +23,7 @@ from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import random_state
 from horovod_dpsgd.training.startup.task_checks import say_once, warn_once
-from horovod_dpsgd.training.storage.earlier_code import SOURCES, changed_files
+from horovod_dpsgd.training.storage.earlier_code import PACKAGE, SOURCES, changed_files
 from horovod_dpsgd.training.storage.model_folder import LOADING
 
 TRIAL_BATCH = 2  # BatchNorm cannot train on less
@@ -85,7 +85,8 @@ class OwnNetwork:
         with self._imported.files.watching():
             model = self._build_by_any_arguments()
         if self._container:
-            network_outputs.return_logits(model)
+            with self._code.explaining(f"the logits cannot be taken from its {self._container}"):  # as for TorchScript
+                network_outputs.return_logits(model)
         return model
 
     def make(self) -> nn.Module:
@@ -165,7 +166,7 @@ class OwnNetwork:
         elif defaults:
             say_once(f"{name} gets {changes}, as the data have")
         if self._container:
-            say_once(f"{name} returns a {self._container}: its logits are used, and any auxiliary outputs are ignored")
+            say_once(f"only the logits in the {self._container} of {name} are used: any auxiliary outputs are ignored")
 
     def _try(self, model: nn.Module) -> None:
         """Warn of mistakes. A network that cannot be tried may still train well, so that is no error."""

@@ -107,7 +107,7 @@ class TrainedModel:
         """Score the model on what the run has held out, which is now in `data_dir`. Collective."""
         task = self.task_of_training(data_dir, learners)
         evaluation = self.evaluate_task(task, learners)
-        learners.all_or_none(lambda: same_heldout.check_stored(task, self.run), "reading the held-out data")
+        learners.by_first(lambda: same_heldout.check_stored(task, self.run))
         return evaluation
 
     def evaluate_named(self, data_dir: Path, learners: Learners) -> Evaluation:

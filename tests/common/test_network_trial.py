@@ -107,6 +107,12 @@ def test_the_trial_changes_nothing_that_is_trained():
     torch.testing.assert_close(outcome(own.make), outcome(own.build), rtol=0, atol=0)
 
 
+def test_weights_that_every_call_of_the_function_shares_are_left_alone():
+    write({"shared.py": "import torch\nWEIGHT = torch.zeros(3, 8)"})
+    model = network(init="self.head.weight = nn.Parameter(shared.WEIGHT)", top="import shared").make()
+    assert not model.head.weight.any()
+
+
 def test_a_network_that_can_be_built_only_once_still_trains(capsys):
     network(init="ONCE.pop()", top="ONCE = [1]").make()
     assert "was not checked" in capsys.readouterr().err

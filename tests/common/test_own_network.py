@@ -76,6 +76,7 @@ def factor(model):
         ("classes, num_classes=1000", "pass", {}, "classes=10"),
         ("**named", "pass", {}, "classes=10, image_size=28, channels=1"),
         ("**named", "(lambda num_classes: 0)(**named)", {}, "num_classes=10"),
+        ("**named", "(lambda num_classes, image_size=224: 0)(**named)", {}, "image_size=28, num_classes=10"),
         ("classes, **named", "(lambda depth: 0)(**named)", {"depth": 2}, "classes=10, depth=2"),
     ],
 )

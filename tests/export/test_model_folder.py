@@ -54,6 +54,15 @@ def test_a_renamed_export_loads_its_own_weights(tmp_path, suffix):
     torch.testing.assert_close(runpy.run_path(str(usage))["model"].state_dict(), first.state_dict())
 
 
+def test_two_exports_of_a_built_in_network_each_use_their_own_copy(tmp_path):
+    for name in "first", "second":
+        export(image_task(), tmp_path, name)
+        with open(tmp_path / name / "exported_network/mlp.py", "a") as copy:
+            copy.write(f"\nEXPORT = {name!r}\n")
+        runpy.run_path(str(tmp_path / name / "usage.py"))
+        assert name == sys.modules["exported_network.mlp"].EXPORT
+
+
 @pytest.mark.parametrize("version", ["current", "0.6.0"])
 def test_a_photo_is_resized_and_cropped(tmp_path, monkeypatch, version):
     task = image_task()

@@ -265,7 +265,8 @@ class ElasticCoordinator(Coordinator):
             if saved["recipe"].get(key, value) != value:
                 raise RecipeError(f"the run has {key} {saved['recipe'][key]!r}, but this host has {value!r}")
         self.state.check_resume("the job's state", saved["step"], saved["data"], unpack_json(saved["classes"]))
-        same_heldout.warn_if_other(self.state.heldout_sketch, unpack_json(saved["heldout"]))
+        if self.learners.fixed_group.rank == 0:
+            same_heldout.warn_if_other(self.state.heldout_sketch, unpack_json(saved["heldout"]))
         frozen_base.check(unpack_json(saved["base"]), self._base)
         self._attendance.load_state_dict(saved["attendance"])
         self.state.load_state_dict(saved)

@@ -8,6 +8,7 @@ import json
 import math
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
+from functools import cache
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -20,19 +21,20 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import generator, seed_everything
 from horovod_dpsgd.system.files import write_json
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup import random_state
-from horovod_dpsgd.training.startup.task_checks import warn_once
+from horovod_dpsgd.training.startup.task_checks import say_once
 from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.task import Task
 
-# By the name of each field of the batches, a random projection of each of the first samples. Unlike a checksum it
+# By the name of each field of the batches, a random projection of each of some samples. Unlike a checksum it
 # tolerates that hosts round differently
 Sketch = dict[str, list[float]]
 
 FILE = Path(run_folder.RECORDS, "heldout.json")
-MAX_SAMPLES = 1000
-MAX_NUMBERS = 2**24  # so that large samples do not delay the start
+SAMPLES = 1000  # that are compared, at most
+MAX_BATCHES = 1000  # in case the held-out set is far larger than the training set
 ROUNDING = 1e-4  # of a field's largest projection
 CAUSES = (
     "so the scores may include training samples. Unless the data have changed, seed every generator that selects "
@@ -45,11 +47,11 @@ def check(task: Task, recipe: Recipe, learners: Learners, folder: Path) -> Sketc
     if _is_built_in(task):
         return {}
     ranks = learners.fixed_group.without_timeout()
-    own = ranks.all_or_none(lambda: sketch_of(task), "reading the held-out data")
+    own = sketch_of(task)
     first = ranks.broadcast(own)
     differing = [rank for rank, differs in enumerate(ranks.gather(differ(own, first))) if differs]
-    if differing:
-        warn_once(f"rank {differing[0]} has other held-out data than rank 0, or in another order, {CAUSES}")
+    if differing and ranks.rank == 0:
+        _warn(f"rank {differing[0]} has other held-out data than rank 0, or in another order, {CAUSES}")
     ranks.by_first(lambda: _compare_or_store(own, folder, is_resumed=recipe.stored_run is not None))
     return own
 
@@ -61,26 +63,45 @@ def check_stored(task: Task, run: Path) -> None:
 
 
 def warn_if_other(own: Sketch, of_run: Sketch) -> None:
+    """Call it on one rank of a fixed group."""
     if differ(own, of_run):
-        warn_once(f"this process has other held-out data than the run began with, or in another order, {CAUSES}")
+        _warn(f"this process has other held-out data than the run began with, or in another order, {CAUSES}")
 
 
 def sketch_of(task: Task) -> Sketch:
-    """Read the first held-out samples twice, and leave out fields that differ: a task may add noise to its samples."""
+    """Read held-out samples twice, and leave out the fields that differ: a task may add noise to its samples.
+
+    The sketch is empty if the task holds an iterator, which reading might use up, or if it cannot be read in this way.
+    """
+    if any(isinstance(part, Iterator) for part in random_state.held_by([task], depth=2)):
+        return {}
     variables = getattr(task.shard_batches, "__globals__", {})
-    with random_state.preserved(task, variables):
-        first = _read_samples(task)
-        second = _read_samples(task)
+    try:
+        with random_state.preserved(task, variables):
+            first = _read_samples(task)
+            second = _read_samples(task)
+    except Exception as error:  # the user's code may raise anything, such as for an unexpected number of shards
+        reason = str(error).strip().partition("\n")[0]
+        say_once(
+            f"the held-out data are not compared, since reading them has failed ({type(error).__name__}: {reason})"
+        )
+        return {}
     return {name: values for name, values in first.items() if values == second.get(name)}
 
 
 def differ(one: Sketch, other: Sketch) -> bool:
-    """Return whether any sample that both have differs. With another batch size, one may have a few more."""
+    """Return whether any sample that both have differs."""
     for name in one.keys() & other.keys():
         rounding = ROUNDING * max(map(abs, one[name]), default=0)
         if any(abs(value - its) > rounding for value, its in zip(one[name], other[name], strict=False)):
             return True
     return False
+
+
+@cache
+def _warn(line: str) -> None:
+    """Unlike `warn_once`, this also speaks for an elastic learner that is not the first of its host."""
+    say(f"warning: {line}")
 
 
 def _is_built_in(task: Task) -> bool:
@@ -105,16 +126,14 @@ def _read(path: Path) -> Sketch:
 
 
 def _read_samples(task: Task) -> Sketch:
+    """Read one small shard to its end, as an evaluation does: a task may undo something after its last batch."""
+    shards = math.ceil((task.heldout_samples or task.samples) / SAMPLES)
     seed_everything(0)  # for a loader that shuffles
     sketch: Sketch = defaultdict(list)
-    numbers = 0
-    for batch in islice(task.shard_batches("heldout", 0, 1), MAX_SAMPLES):
+    for batch in islice(task.shard_batches("heldout", 0, shards), MAX_BATCHES):
         for name, field in _fields(batch, ""):
-            sketch[name] += _projections(field[:MAX_SAMPLES])
-            numbers += field.numel()
-        if numbers >= MAX_NUMBERS or any(len(values) >= MAX_SAMPLES for values in sketch.values()):
-            break
-    return {name: values[:MAX_SAMPLES] for name, values in sketch.items()}
+            sketch[f"shard 0 of {shards}: {name}"] += _projections(field[:SAMPLES])
+    return {name: values[:SAMPLES] for name, values in sketch.items()}
 
 
 def _fields(value: Any, name: str) -> Iterator[tuple[str, Tensor]]:

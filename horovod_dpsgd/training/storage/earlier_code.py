@@ -20,7 +20,8 @@ from horovod_dpsgd.training.storage import best_model, model_folder, run_folder
 from horovod_dpsgd.training.storage.best_model import Record
 from horovod_dpsgd.training.task import Task
 
-SOURCES = "exported_network/own"  # in an export: the user's files
+PACKAGE = "exported_network"  # in an export: all code of the network
+SOURCES = f"{PACKAGE}/own"  # the user's files
 VERSIONS = Path(run_folder.RECORDS, "earlier-code")
 NOTE = "weights.json"  # the last step of a version, and the best evaluation until then. It is written last
 
@@ -34,11 +35,11 @@ def update(run: Path, task: Task, model: nn.Module, step: int) -> None:
         _forget_steps_after(run, step)
         with TemporaryDirectory() as scratch:
             task.save_config(model, Path(scratch))
-            present = _contents(Path(scratch, SOURCES))
-        if present.keys() <= _contents(folder / SOURCES).keys() and not changed_files(present, folder / SOURCES):
-            return
+            if _contents(Path(scratch, PACKAGE)).items() <= _contents(folder / PACKAGE).items():
+                return
+            changed = changed_files(_contents(Path(scratch, SOURCES)), folder / SOURCES)
         if step:
-            for file in changed_files(present, folder / SOURCES):
+            for file in changed:
                 warn_once(f"{file} has changed since step {step} was saved: only later weights belong to the new code")
             _keep_version(run, step)
         (folder / model_folder.LOADING).unlink(missing_ok=True)  # first, so that a crash leaves the folder incomplete

@@ -113,7 +113,7 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
     """
     attendance = {"step": 0, "samples": 0, "hosts": {}, "missed": {}}
     to_10 = _adding(classes=pack_json([]), base=pack_json(left_out), attendance=attendance)
-    steps = {
+    steps: dict[int, Callable[[Keys], Keys]] = {
         10: to_10,
         11: _adding(step=0, best=None),
         14: partial(_with_upgraded_recipe, _recipe_to_14),

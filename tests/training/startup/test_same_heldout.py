@@ -9,7 +9,7 @@ import torch
 
 from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.training import Recipe, Task
-from horovod_dpsgd.training.startup import same_heldout, seeded, task_checks
+from horovod_dpsgd.training.startup import same_heldout, seeded
 from horovod_dpsgd.training.storage import upgrade
 
 KEYS = dict(task="table", model="mlp", lr=1, batch_size=2, epochs=1)
@@ -18,6 +18,7 @@ ROWS = torch.arange(400.0).view(100, 4).sin()
 
 class Table(Task):
     make_model = train_batches = loss = score = None
+    samples = 60
 
     def __init__(self, rows=ROWS[:40], batch_size=16):
         self.rows = rows
@@ -42,7 +43,7 @@ class Noisy(Table):
 
 @pytest.fixture(autouse=True)
 def nothing_said_yet():
-    task_checks.warn_once.cache_clear()
+    same_heldout._warn.cache_clear()
 
 
 def draws(recipe, _may_fetch=False):
@@ -75,7 +76,8 @@ def test_the_task_of_an_older_run_draws_by_the_seed_of_its_script(tmp_path):
 )
 def test_ranks_with_other_heldout_data_get_a_warning(first, second, warns, tmp_path, capsys):
     ranks = SimpleNamespace(broadcast=lambda _: same_heldout.sketch_of(first), gather=lambda own: [False, own])
-    ranks.all_or_none = ranks.by_first = lambda work, *_: work()
+    ranks.by_first = lambda work: work()
+    ranks.rank = 0
     learners = SimpleNamespace(fixed_group=SimpleNamespace(without_timeout=lambda: ranks))
     same_heldout.check(second, Recipe(**KEYS), learners, tmp_path)
     assert ("warning: rank 1 has other held-out data" in capsys.readouterr().err) == warns
@@ -90,9 +92,30 @@ def test_a_resume_and_an_evaluation_compare_with_the_start(learners, tmp_path, c
     assert not capsys.readouterr().err
     same_heldout.check(Table(ROWS[1:]), recipe, learners, tmp_path)
     assert "than the run began with" in capsys.readouterr().err
-    task_checks.warn_once.cache_clear()
+    same_heldout._warn.cache_clear()
     same_heldout.check_stored(Table(ROWS[1:]), tmp_path)
     assert "than the run began with" in capsys.readouterr().err
+
+
+def test_a_large_set_is_read_in_a_small_shard_and_to_its_end():
+    class Switching(Table):
+        samples = 50_000
+
+        def shard_batches(self, part, shard, shards):
+            self.augments = False
+            yield from super().shard_batches(part, shard, shards)
+            self.augments = True
+
+    task = Switching(torch.rand(5000, 1))
+    (values,) = same_heldout.sketch_of(task).values()
+    assert len(values) == 100 and task.augments
+
+
+def test_a_stream_is_not_used_up():
+    task = Table()
+    task.streams = {"heldout": iter([(ROWS,)])}
+    task.shard_batches = lambda part, *_: task.streams[part]
+    assert not same_heldout.sketch_of(task) and len(list(task.streams["heldout"])) == 1
 
 
 def test_the_comparison_consumes_no_random_numbers():
