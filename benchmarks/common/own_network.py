@@ -214,7 +214,7 @@ class OwnNetwork:
     def _missing_files(self) -> list[str]:
         files = self._imported.files
         left_out = [
-            f"the network reads {file}, which an export lacks: only files of up to {MAX_COPIED_BYTES >> 20} MB "
+            f"the network reads {file}, which an export lacks: only visible files of up to {MAX_COPIED_BYTES >> 20} MB "
             "beside its code are copied"
             for file in sorted(files.left_out)
         ]

@@ -18,6 +18,7 @@ NOT_THE_USERS = ("__main__", "benchmarks", "horovod_dpsgd")
 MAX_COPIED_BYTES = 100 * 2**20  # a larger file is only named
 OPENED_NATIVELY = (".safetensors", ".h5", ".hdf5", ".onnx", ".jit")  # by compiled code, which raises no audit event
 READERS = {"numpy", "torch.serialization", *sys.stdlib_module_names}  # these open a file for their caller
+IMPORT_MACHINERY = ("importlib._bootstrap", "importlib.metadata", "linecache")  # what these open are no data
 SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc")
 CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "TORCH_HOME")
 
@@ -37,7 +38,7 @@ class UserFiles:
     Attributes:
         roots: The folders from which the user's modules are imported.
         names: The top-level names of these modules.
-        left_out: Files that the code reads, but that are too large to copy, or lie elsewhere.
+        left_out: Files that the code reads, but that are too large to copy, are hidden, or lie elsewhere.
         by_relative_path: Copied files that the code looks for in the current directory.
     """
 
@@ -144,7 +145,7 @@ class UserFiles:
             file = Path(os.path.abspath(given))
             if not file.is_file() or file.suffix == ".pyc" or not self.may_be_users(file.parent):
                 continue
-            is_beside = any(file.is_relative_to(folder) for folder in folders)
+            is_beside = any(_is_visible_in(folder, file) for folder in folders)
             if is_beside and file.stat().st_size <= MAX_COPIED_BYTES:
                 self._add(file)
                 if not given.is_absolute():
@@ -162,6 +163,11 @@ class UserFiles:
             for file in folder.glob("*"):
                 if file.suffix in OPENED_NATIVELY and (folder not in folders_of_code or os.fsencode(file.name) in code):
                     yield file
+
+
+def _is_visible_in(folder: Path, file: Path) -> bool:
+    """Hidden files such as .env or .netrc may hold credentials, which must not reach an export."""
+    return file.is_relative_to(folder) and not any(part.startswith(".") for part in file.relative_to(folder).parts)
 
 
 def _absolute_imports(file: Path, root: Path) -> Iterator[str]:
@@ -211,7 +217,7 @@ def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
         return
     frame: FrameType | None = sys._getframe(1)
     while frame and _is_reader(frame):
-        if frame.f_globals["__name__"].startswith(("importlib._bootstrap", "linecache")):  # these read modules
+        if frame.f_globals["__name__"].startswith(IMPORT_MACHINERY):
             return
         frame = frame.f_back
     _watchers[-1].note_opened(Path(os.fsdecode(path)), frame)

@@ -233,12 +233,13 @@ def test_an_export_draws_what_training_drew_and_leaves_the_callers_generators():
     [
         ("os.path.abspath('far.txt')", "far.txt, which an export lacks"),
         ("os.path.abspath('code/large.txt')", "large.txt, which an export lacks"),
+        ("os.path.abspath('code/.env')", ".env, which an export lacks"),
         ("'code/near.txt'", "near.txt from the current directory"),
     ],
 )
 def test_a_file_that_an_export_cannot_supply_is_named(path, phrase, monkeypatch, capsys):
     monkeypatch.setattr(user_files, "MAX_COPIED_BYTES", 4)
-    write({"far.txt": "3", "code/near.txt": "3", "code/large.txt": "3    "})
+    write({"far.txt": "3", "code/.env": "3", "code/near.txt": "3", "code/large.txt": "3    "})
     write({"code/net.py": network(top=f"import os; FACTOR = int(open({path}).read())")})
     own, _ = built("code/net.py:Net")
     own.save_sources(Path("exported"))
