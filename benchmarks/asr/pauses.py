@@ -11,7 +11,8 @@ STEADY = 6.0  # dB by which the level varies at most in a pause. Syllables vary 
 QUIET = 15.0  # dB by which a pause is below the loudest frames at least, unlike a long vowel
 BANDS = 8  # in which the noise is measured separately, so that speech need not be louder than a hum or a hiss
 SYLLABLE = 11  # frames over which the level of a band is averaged
-NOISE_PERCENTILE = 10  # of these levels
+WORD = 100  # frames that a word takes at most
+NOISE_PERCENTILE = 10  # of a band's levels
 ABOVE_NOISE = 7.0  # dB, which a band of steady noise does not reach for as long as a syllable
 DECIBELS = 10 / np.log(10)  # in a unit of log-mel energy
 
@@ -32,12 +33,13 @@ def by_level(mels: np.ndarray) -> np.ndarray:
 def above_noise(mels: np.ndarray) -> np.ndarray:
     """Return which frames [T, bins] stand out from the steady noise. None do in silence, however loud its noise is."""
     is_audible = ~digital_silence(mels)
+    if is_audible.sum() < min(WORD, len(mels)):  # a single word amid zeros has no noise to be compared with
+        return is_audible
     stands_out = np.zeros(len(mels), bool)
-    if is_audible.any():
-        bands = DECIBELS * mels[is_audible].reshape(is_audible.sum(), BANDS, -1).mean(2)
-        for band in bands.T:
-            levels = _windows(band, SYLLABLE).mean(1)
-            stands_out[is_audible] |= levels > np.percentile(levels, NOISE_PERCENTILE) + ABOVE_NOISE
+    bands = DECIBELS * mels[is_audible].reshape(is_audible.sum(), BANDS, -1).mean(2)
+    for band in bands.T:
+        levels = _windows(band, SYLLABLE).mean(1)
+        stands_out[is_audible] |= levels > np.percentile(levels, NOISE_PERCENTILE) + ABOVE_NOISE
     return stands_out
 
 

@@ -20,6 +20,7 @@ from benchmarks.asr.whisper_model import Whisper
 from benchmarks.common import inputs, lora, pretrained
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
+from benchmarks.common.wording import say_nothing
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
@@ -78,14 +79,14 @@ class WhisperModel(TrainedModel):
     def _recorded_parts(self, data_dir: Path | None, learners: Learners, is_quiet: bool = False) -> Parts:
         if not self.record:
             raise DataError(f"{self.run} has no record of its data: name the recordings to score with --split")
-        reader = self._reader(_say_nothing if is_quiet else _voice(learners))
+        reader = self._reader(say_nothing if is_quiet else _voice(learners))
         return learners.all_or_none(partial(reader.recorded_parts, data_dir, self.record), "reading the data")
 
     def _reader(self, voice: Callable[[str], None]) -> Reader:
         return Reader(parse(DataOptions, "data_options", self.recipe.data_options), self.whisper, voice)
 
     def _evaluate(self, recordings: list[Recording], described: str, learners: Learners) -> Evaluation:
-        task = Transcription(self.recipe, self._reader(_say_nothing), Parts([], recordings))
+        task = Transcription(self.recipe, self._reader(say_nothing), Parts([], recordings))
         task.transcripts = []
         model = learners.all_or_none(self._make_model, "making the model")
         with progress(learners, len(recordings), "recording") as advance:
@@ -170,8 +171,4 @@ def _row(transcript: Transcript) -> dict[str, str | int | float]:
 
 
 def _voice(learners: Learners) -> Callable[[str], None]:
-    return say if learners.rank == 0 else _say_nothing
-
-
-def _say_nothing(_line: str) -> None:
-    pass
+    return say if learners.rank == 0 else say_nothing

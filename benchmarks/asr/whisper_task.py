@@ -11,6 +11,7 @@ from benchmarks.asr.transcription import Transcription
 from benchmarks.asr.whisper_model import Whisper
 from benchmarks.common import interim, pretrained
 from benchmarks.common.options import parse
+from benchmarks.common.wording import say_nothing
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Recipe
@@ -36,7 +37,7 @@ class WhisperTask(Transcription, RecordedTask):
             raise RecipeError("task whisper needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         options = parse(DataOptions, "data_options", recipe.data_options)
         name = recipe.model.removeprefix(pretrained.PREFIX)
-        self.say = say if may_fetch else lambda _line: None
+        self.say = say if may_fetch else say_nothing
         reader = Reader(options, Whisper.read(name, options.language, may_fetch, self.say), self.say)
 
         self.record = recipe.data_record()

@@ -35,6 +35,7 @@ class Evaluation(NamedTuple):
         figures: The keys of `heldout` in `result.json`, and further ones.
         confusion: For a classifier, how often each class (row) was taken for each (column), in the order of "groups".
         trained_on: How many of the samples the run has trained on, if that is known.
+        rows: For a model that writes text, each sample's reference and hypothesis.
     """
 
     data: str
@@ -42,6 +43,7 @@ class Evaluation(NamedTuple):
     figures: dict[str, Any]
     confusion: Tensor | None = None
     trained_on: int | None = None
+    rows: Sequence[dict[str, str | int | float]] = ()
 
 
 class Prediction(NamedTuple):

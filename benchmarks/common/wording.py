@@ -14,3 +14,7 @@ def abridged(names: Sequence[object], shown: int = SHOWN) -> str:
 def not_read(what: object, advice: str) -> str:
     """Return the warning about files that are left out. advice: how to have them read."""
     return f"warning: not read: {what}; {advice}"
+
+
+def say_nothing(_line: str) -> None:
+    """Stand in for `say` on the ranks that leave the remarks to another."""

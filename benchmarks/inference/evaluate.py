@@ -82,13 +82,19 @@ def _report(model: TrainedModel, evaluation: Evaluation, args: argparse.Namespac
     print(f"loss {figures['loss']:.4f}, {evaluation.summary}", flush=True)
     if evaluation.trained_on:
         say(f"warning: {evaluation.trained_on:,} of these samples are training samples of the run, or copies of them")
-    if args.output and args.output.suffix.lower() == ".csv":
+    is_table = args.output and args.output.suffix.lower() == ".csv"
+    if is_table and evaluation.rows:
+        output.write_rows(args.output, evaluation.rows)
+    elif is_table:
         overall = {"group": None} | {key: value for key, value in figures.items() if key != "groups"}
         output.write_rows(args.output, [overall, *({"group": name} | group for name, group in groups.items())])
     elif args.output:
         about = {"run": str(model.run), "step": model.saved.step, "data": evaluation.data}
         about["training_samples"] = evaluation.trained_on
-        output.write_object(args.output, about | figures | {"confusion": None if counts is None else counts.tolist()})
+        details: dict[str, Any] = {"confusion": None if counts is None else counts.tolist()}
+        if evaluation.rows:
+            details["transcripts"] = evaluation.rows
+        output.write_object(args.output, about | figures | details)
     if args.confusion:
         if counts is None:
             raise UserError("--confusion is for classifiers of images or texts, with up to 2,000 classes")

@@ -4,10 +4,12 @@ from itertools import pairwise, product
 
 import numpy as np
 import pytest
+import torch
 from support.speech import spoken
 
 from benchmarks.asr import decoding
 from benchmarks.asr.loading.alignment import Aligner
+from benchmarks.asr.model import AcousticModel
 from benchmarks.asr.phones import PHONE_STATES, phone_states_of_senones, phones_of
 
 
@@ -42,3 +44,16 @@ def test_without_weights_the_phone_loop_is_a_markov_chain_with_the_smoothed_bigr
     chain = np.exp(decoding.phone_loop(counts))
     np.testing.assert_allclose(chain.sum(1), 1)
     np.testing.assert_allclose(chain[5, [5, 9, 6, 7]], [3 / 4, 10 / 49 / 4, 1 / 49 / 4, 0])
+
+
+def test_no_kernel_is_kept_for_each_length():
+    """oneDNN's cache of them grew by 600 MB over 400 utterances."""
+    model = AcousticModel(input=4, states=5, layers=1, cells=8, bottleneck=None).eval().requires_grad_(False)
+
+    def operators(work):
+        with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU]) as profile:
+            work()
+        return " ".join(event.name for event in profile.events())
+
+    assert "mkldnn" not in operators(lambda: list(decoding.log_posteriors(model, np.zeros((30, 4), np.float32))))
+    assert "mkldnn" in operators(lambda: model(torch.zeros(1, 30, 4))), "training keeps oneDNN"

@@ -8,6 +8,9 @@ import signal
 import pytest
 import simulated_gpu
 from conftest import HUNG, REPOSITORY, find_program, python_with_pytorch, run, slow
+from support.inference_commands import evaluate
+
+from benchmarks.inference.output import printable
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(bool(simulated_gpu.why_not()), reason=simulated_gpu.why_not() or "")]
 
@@ -155,6 +158,23 @@ def test_the_training_program_gives_the_loss_of_cpus(torchrun, tmp_path, area, a
         torchrun(2, *COMPUTING, REPOSITORY / f"benchmarks/{area}/train.py", *options, *SMALL[area])
         losses.append(json.loads((tmp_path / device / "result.json").read_text())["heldout"]["loss"])
     assert losses[1] == pytest.approx(losses[0], abs=1e-5)
+
+
+@pytest.mark.usefixtures("cache")
+def test_whisper_has_the_scores_of_cpus_and_transcribes(torchrun, loaded_python, tmp_path):
+    pytest.importorskip("peft")
+    from support.whisper import save_whisper, write_corpus
+
+    model, corpus = save_whisper(tmp_path / "whisper"), write_corpus(tmp_path / "vowels")
+    words = [REPOSITORY / "benchmarks/asr/train.py", "--recipe=fine-tune-whisper", f"--set=model=hf:{model}"]
+    words += ["--data-dir", corpus, "--set=data_options.workers=0", "--batch-size=4", "--max-steps=2"]
+    torchrun(2, *COMPUTING, *words, "--device=cuda", "--output", tmp_path / "run")
+    on_gpus = json.loads((tmp_path / "run/result.json").read_text())["heldout"]
+    on_cpu = evaluate(tmp_path / "run", "--device=cpu")
+    assert on_gpus == pytest.approx({key: on_cpu[key] for key in on_gpus}, rel=1e-4)
+    command = [KERNELS, REPOSITORY / "benchmarks/inference/predict.py", tmp_path / "run", corpus / "cy/a.wav"]
+    printed = run([loaded_python, *map(str, command), "--device=cuda"], HUNG, 0).stdout
+    assert printed.partition(": ")[2].strip() == printable(on_cpu["transcripts"][0]["hypothesis"])
 
 
 @pytest.mark.parametrize(("device", "gpus"), [("cuda", "2"), ("cpu", "1")])

@@ -16,7 +16,7 @@ from benchmarks.asr.whisper_model import Whisper
 from benchmarks.common.loading import splits, untrained
 from benchmarks.common.loading.rules import CURRENT
 from benchmarks.common.options import Column, Options
-from benchmarks.common.wording import abridged
+from benchmarks.common.wording import abridged, say_nothing
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training.storage.data_changes import Changes, Samples, are_many
 from horovod_dpsgd.training.storage.data_record import DataRecord, Part, TrainedSamples, digest
@@ -92,7 +92,7 @@ class Reader:
         Args:
             earlier: What its initial weights were trained on, which is not held out.
         """
-        found = self._find(data)
+        found = self._find(data, self._command)
         train = self._measured(found["train"], "training")
         heldout = self._measured(found["heldout"], "held-out")
         if earlier:
@@ -102,7 +102,7 @@ class Reader:
 
     def recorded_parts(self, data: Path, record: DataRecord) -> Parts:
         """Return the parts that a run began with, as far as they are still there. Newer recordings are ignored."""
-        found = self._find(data)
+        found = self._find(data, self._command._replace(say=say_nothing))  # a new split would not be the run's
         present = self._measured([each for part in found.values() for each in part], "")
         is_heldout = np.array([each.utterance.split != "train" for each in present])
         samples = Samples.of(Parts(present, []).record())._replace(is_heldout=is_heldout)
@@ -167,14 +167,14 @@ class Reader:
         flaws = self.flaws(heldout)
         self._report(heldout, flaws, "held-out", "They count in the error rates, but not in the loss")
 
-    def _find(self, data: Path) -> dict[str, list[RecordedUtterance]]:
+    def _find(self, data: Path, command: corpora.Command) -> dict[str, list[RecordedUtterance]]:
         heldout = None
         if self.options.heldout:
             folder = data.parent if data.is_file() else data
             heldout = folder / self.options.heldout
             if self.options.heldout_fraction:
                 raise DataError("data_options.heldout and heldout_fraction exclude each other")
-        found = corpora.find(data, heldout, self.options.heldout_fraction, self._columns, CURRENT, self._command)
+        found = corpora.find(data, heldout, self.options.heldout_fraction, self._columns, CURRENT, command)
         corpora.check_audio(found)
         return found
 
@@ -192,7 +192,7 @@ class Reader:
         flaws = self.flaws(train)
         held_out = {each.digest for each in heldout}
         for index, recording in enumerate(train):
-            if recording.digest in held_out:
+            if recording.digest in held_out and not flaws[index]:
                 flaws[index] = "are copies of held-out ones"
         self._report(train, flaws, "training", "They are left out")
         usable = [recording for recording, flaw in zip(train, flaws, strict=True) if not flaw]
