@@ -37,8 +37,9 @@ nav:
       - Recipes, data and runs: docs/training.md
       - Images and speech: docs/data.md
       - Text: benchmarks/nlp/README.md
-      - Speech: benchmarks/asr/README.md
+      - Acoustic models: benchmarks/asr/README.md
       - Fine-tuning: docs/fine-tuning.md
+      - Fine-tuning Whisper: docs/whisper.md
       - Evaluating and predicting: docs/inference.md
       - Your own network or task: docs/own-models.md
   - Troubleshooting: docs/troubleshooting.md

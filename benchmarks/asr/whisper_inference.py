@@ -61,9 +61,9 @@ class WhisperModel(TrainedModel):
 
     def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
         if split == "train" and not data_dir:
-            train = self._recorded_parts(self.recipe.data_dir, learners).train
+            train = self._recorded_parts(None, learners).train
             return self._evaluate([each for each in train if each.utterance.text], "training recordings", learners)
-        data = data_dir or self.recipe.data_dir
+        data = self._place(data_dir)
         reader = self._reader(_voice(learners))
         recordings = learners.all_or_none(partial(reader.scored_split, data, split), "reading the data")
         described = f"recordings of the {split} split of {data}" if split else f"recordings of {data}"
@@ -80,7 +80,14 @@ class WhisperModel(TrainedModel):
         if not self.record:
             raise DataError(f"{self.run} has no record of its data: name the recordings to score with --split")
         reader = self._reader(say_nothing if is_quiet else _voice(learners))
-        return learners.all_or_none(partial(reader.recorded_parts, data_dir, self.record), "reading the data")
+        return learners.all_or_none(
+            partial(reader.recorded_parts, self._place(data_dir), self.record), "reading the data"
+        )
+
+    def _place(self, data_dir: Path | None) -> Path:
+        place = data_dir or self.recipe.data_dir
+        assert place, "the task refuses a recipe without data"
+        return place
 
     def _reader(self, voice: Callable[[str], None]) -> Reader:
         return Reader(parse(DataOptions, "data_options", self.recipe.data_options), self.whisper, voice)

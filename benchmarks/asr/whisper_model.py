@@ -1,7 +1,6 @@
 """Load a Whisper of transformers for one language, turn transcripts into its tokens, and let it transcribe."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -107,7 +106,7 @@ class Whisper:
         everywhere = hidden.new_ones(len(hidden), frames, dtype=torch.long)  # Whisper listens to the padding too
         whole = model.get_base_model() if hasattr(model, "peft_config") else model
         whole.generation_config = self.generation  # as an argument, it would be completed from the model's own
-        with only_errors():  # transformers 5 warns of how its own Whisper calls the general `generate`
+        with pretrained.only_errors():  # transformers 5 warns of how its own Whisper calls the general `generate`
             tokens = whole.generate(encoder_outputs=encoded, attention_mask=everywhere)
         return [text.strip() for text in self.processor.tokenizer.batch_decode(tokens, skip_special_tokens=True)]
 
@@ -123,18 +122,6 @@ class Whisper:
         if hasattr(model, "peft_config"):  # no config.json: with one, transformers would load it as a full model
             return lora.save_config(model, folder, new=model.new_weights)
         return pretrained.save_config(model, deepcopy(model.config), folder)
-
-
-@contextmanager
-def only_errors() -> Iterator[None]:
-    """Inside the block transformers logs nothing but errors."""
-    logging = pretrained.library().logging
-    verbosity = logging.get_verbosity()
-    logging.set_verbosity_error()
-    try:
-        yield
-    finally:
-        logging.set_verbosity(verbosity)
 
 
 def read_model(name: str, may_fetch: bool) -> Any:

@@ -1,5 +1,7 @@
 """Set up a run that fine-tunes Whisper: its model, its recordings, and the files of its export."""
 
+import os
+import uuid
 from math import ceil
 from pathlib import Path
 
@@ -13,12 +15,14 @@ from benchmarks.common import interim, pretrained
 from benchmarks.common.options import parse
 from benchmarks.common.wording import say_nothing
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.recorded_task import RecordedTask
 from horovod_dpsgd.training.storage import earlier_runs, model_folder
 from horovod_dpsgd.training.storage.data_record import DataRecord
 
+UNUSABLE = "unusable.tsv"  # among the records of a run
 MOSTLY = 0.9  # of the transcripts
 
 
@@ -86,6 +90,13 @@ class WhisperTask(Transcription, RecordedTask):
 
     def samples_in_use(self) -> DataRecord:
         return Parts(self.parts["train"], self.parts["heldout"]).record()._replace(earlier=self._earlier)
+
+    def save_data_record(self, folder: Path) -> None:
+        super().save_data_record(folder)
+        if self.reader.unusable and not self.record:
+            with atomic_file(folder / UNUSABLE, uuid.uuid4().hex) as file:
+                file.writelines(os.fsencode("\t".join(row) + "\n") for row in self.reader.unusable)
+            self.say(f"{folder / UNUSABLE} lists the recordings of these warnings")
 
     def load_config(self, folder: Path) -> None:
         if (folder / model_folder.LOADING).exists():

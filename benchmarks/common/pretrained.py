@@ -6,6 +6,9 @@ transformers is imported only when it is needed, because that takes seconds in e
 from __future__ import annotations
 
 import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +31,18 @@ def library() -> Any:
     transformers = require("transformers", "this model or tokenizer", "pip install 'transformers>=4.56,<6'")
     transformers.utils.logging.disable_progress_bar()
     return transformers
+
+
+@contextmanager
+def only_errors() -> Iterator[None]:
+    """Inside the block transformers logs nothing but errors."""
+    logging = library().logging
+    verbosity = logging.get_verbosity()
+    logging.set_verbosity_error()
+    try:
+        yield
+    finally:
+        logging.set_verbosity(verbosity)
 
 
 def is_local(name: str, may_fetch: bool) -> bool:
@@ -57,6 +72,9 @@ def _check_is_no_adapter(name: str) -> None:
 
 def read_model(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
     """Load a model, and note in `new_weights` which weights its files lack, as many lack BERT's pooler."""
+    if "USE_HUB_KERNELS" not in os.environ:
+        # On a GPU, transformers 5 would download and run kernels of the hub, and fail on a host that cannot reach it
+        options["use_kernels"] = False
     model, report = read(kind, name, may_fetch, output_loading_info=True, **options)
     model.new_weights = set(report["missing_keys"])
     return model

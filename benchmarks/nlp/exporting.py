@@ -9,7 +9,7 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common import lora, network_source
+from benchmarks.common import lora, network_source, pretrained
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.nlp.loading.tokenizing import END_OF_TEXT, FILE
 from benchmarks.nlp.models import hugging_face, transformer
@@ -30,14 +30,11 @@ def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[
     if hasattr(model, "peft_config"):  # no config.json: with one, transformers would load it as a full model
         return lora.save_config(model, folder, "SEQ_CLS" if class_names else "CAUSAL_LM", model.new_weights)
     config = deepcopy(model.config)
-    config.architectures = [type(model).__name__]
     if class_names:
         config.id2label = dict(enumerate(class_names))
         config.label2id = {name: index for index, name in enumerate(class_names)}
         config.problem_type = "single_label_classification"
-    config.save_pretrained(folder)
-    tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
-    return {key: key for key in model.state_dict() if key not in tied}
+    return pretrained.save_config(model, config, folder)
 
 
 def set_special_tokens(model: Any, tokenizer: Any) -> None:

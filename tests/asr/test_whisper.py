@@ -147,6 +147,8 @@ def test_unusable_recordings_are_named_and_held_out_ones_still_count(model, data
         assert f"2 of {part} recordings cannot be read" in said and f"{speaker}/truncated.wav is cut short" in said
         assert f"have no transcript: {speaker}/untranscribed." in said
         assert said.count(f"{speaker}/nan.wav has samples that are not finite") == 1
+    listed = (run / ".horovod_dpsgd/unusable.tsv").read_text().splitlines()
+    assert len(listed) == 10 and "ann/long\ttraining\tare longer than 3 s" in listed
     scores = evaluate(run)
     assert (task.samples, scores["words"], scores["unreadable"]) == (13, 9 + 19, 3)
     rows = {row["name"]: row for row in scores["transcripts"]}

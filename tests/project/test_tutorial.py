@@ -3,6 +3,7 @@
 import itertools
 import re
 import shlex
+import shutil
 import signal
 import subprocess
 import time
@@ -13,6 +14,7 @@ import soundfile
 from conftest import HUNG, REPOSITORY, environment
 from support.hub import weights_or_skip
 from support.speech import RATE, spoken
+from support.whisper import save_whisper, write_corpus
 
 from benchmarks.measurements.harness import mpi
 from horovod_dpsgd import console
@@ -142,6 +144,27 @@ def test_a_prompt_is_continued(loaded_python, tmp_path):
 
 
 @pytest.mark.mpi
+@pytest.mark.usefixtures("cache")
+def test_recordings_become_words(loaded_python, tmp_path, soak):
+    """Only the long form has espeak-ng and the real Whisper. Otherwise a small one learns synthetic vowels."""
+    (train, trained), (predict, heard) = commands_and_outputs(section("Speech"))
+    terminals = Terminals(tmp_path, loaded_python)
+    if soak:
+        if not shutil.which("espeak-ng"):
+            pytest.skip("espeak-ng is not installed")
+        weights_or_skip("openai/whisper-tiny")
+        terminals.run(*re.findall(r"```bash\n(.*?)```", section("Speech"), re.DOTALL))
+    else:
+        write_corpus(tmp_path / "commands")
+        soundfile.write(tmp_path / "command.wav", spoken("oh", "e"), RATE)
+        train += f" --set model=hf:{save_whisper(tmp_path / 'whisper')} --set model_options.lora_rank=0"
+        train += " --set data_options.pack=false --batch-size 4 --lr 0.01 --epochs 30"
+        heard = "command.wav: O: É,\n"
+    terminals.run(train, trained)
+    assert terminals.run(predict).startswith(heard)
+
+
+@pytest.mark.mpi
 def test_phones_are_recognized(loaded_python, tmp_path):
     """Synthetic vowels stand in for espeak-ng, which few machines have."""
     (tmp_path / "spoken").mkdir()
@@ -149,7 +172,7 @@ def test_phones_are_recognized(loaded_python, tmp_path):
         (tmp_path / f"spoken/{number}.txt").write_text(" ".join(words))
         soundfile.write(tmp_path / f"spoken/{number}.wav", spoken(*words), RATE)
     soundfile.write(tmp_path / "new.wav", spoken("oh", "e"), RATE)
-    prepare, (train, trained), (predict, _) = commands_and_outputs(section("Speech"))
+    prepare, (train, trained), (predict, _) = commands_and_outputs(section("Phones"))
     terminals = Terminals(tmp_path, loaded_python)
 
     terminals.run(*prepare)

@@ -77,12 +77,16 @@ class Reader:
 
     Args:
         say: Prints a remark.
+
+    Attributes:
+        unusable: The name, the part and the flaw of each recording that a warning has counted.
     """
 
     def __init__(self, options: DataOptions, whisper: Whisper, say: Callable[[str], None]) -> None:
         self.options = options
         self.whisper = whisper
         self.say = say
+        self.unusable: list[tuple[str, str, str]] = []
         self._command = corpora.Command(say, CHOICE, "--set data_options.{}_column=NAME")
         self._columns = {role: getattr(options, f"{role}_column") for role in corpora.COLUMNS}
 
@@ -103,7 +107,9 @@ class Reader:
     def recorded_parts(self, data: Path, record: DataRecord) -> Parts:
         """Return the parts that a run began with, as far as they are still there. Newer recordings are ignored."""
         found = self._find(data, self._command._replace(say=say_nothing))  # a new split would not be the run's
-        present = self._measured([each for part in found.values() for each in part], "")
+        present = survey.measure([each for part in found.values() for each in part if each.text])
+        if not present:
+            raise DataError(f"{data} has no recordings with transcripts")
         is_heldout = np.array([each.utterance.split != "train" for each in present])
         samples = Samples.of(Parts(present, []).record())._replace(is_heldout=is_heldout)
         changes = Changes(Samples.of(record), samples, are_splits_given=not record.has_own_split)
@@ -164,8 +170,8 @@ class Reader:
         return flaws
 
     def report_unusable(self, heldout: Sequence[Recording]) -> None:
-        flaws = self.flaws(heldout)
-        self._report(heldout, flaws, "held-out", "They count in the error rates, but not in the loss")
+        flawed = _flawed(heldout, self.flaws(heldout))
+        self._report(flawed, len(heldout), "held-out", "They count in the error rates, but not in the loss")
 
     def _find(self, data: Path, command: corpora.Command) -> dict[str, list[RecordedUtterance]]:
         heldout = None
@@ -180,12 +186,10 @@ class Reader:
 
     def _measured(self, utterances: Sequence[RecordedUtterance], kind: str) -> list[Recording]:
         """Return those that have a transcript. Without one nothing shows whether a recording is silent."""
-        without = [each.name for each in utterances if not each.text]
-        if len(without) == len(utterances):
-            raise DataError(f"none of the {len(utterances):,} {kind} recordings has a transcript: {abridged(without)}")
-        if without and kind:
-            share = f"{len(without):,} of {len(utterances):,} {kind} recordings"
-            self.say(f"warning: {share} have no transcript: {abridged(without)}. They are left out")
+        if not any(each.text for each in utterances):
+            raise DataError(f"none of the {len(utterances):,} {kind} recordings has a transcript")
+        flawed = [(each.name, "have no transcript") for each in utterances if not each.text]
+        self._report(flawed, len(utterances), kind, "They are left out")
         return survey.measure([each for each in utterances if each.text])
 
     def _usable(self, train: list[Recording], heldout: list[Recording]) -> list[Recording]:
@@ -194,21 +198,23 @@ class Reader:
         for index, recording in enumerate(train):
             if recording.digest in held_out and not flaws[index]:
                 flaws[index] = "are copies of held-out ones"
-        self._report(train, flaws, "training", "They are left out")
+        self._report(_flawed(train, flaws), len(train), "training", "They are left out")
         usable = [recording for recording, flaw in zip(train, flaws, strict=True) if not flaw]
         if not usable:
             problem = f"none of the {len(train):,} training recordings can be used, as they {flaws[0]}"
             raise DataError(f"{problem}. A table with the columns offset and duration selects parts of long ones")
         return usable
 
-    def _report(self, recordings: Sequence[Recording], flaws: Sequence[str], kind: str, consequence: str) -> None:
+    def _report(self, flawed: list[tuple[str, str]], total: int, kind: str, consequence: str) -> None:
+        """Print a warning for each flaw, given pairs of a recording's name and its flaw."""
         names = defaultdict(list)
-        for recording, flaw in zip(recordings, flaws, strict=True):
-            if flaw:
-                names[flaw].append(recording.problem or recording.utterance.name)
+        for name, flaw in flawed:
+            names[flaw].append(name)
+            self.unusable.append((name, kind, flaw))
         for flaw, affected in names.items():
-            share = f"{len(affected):,} of {len(recordings):,} {kind} recordings"
-            self.say(f"warning: {share} {flaw}: {abridged(affected)}. {consequence}")
+            self.say(
+                f"warning: {len(affected):,} of {total:,} {kind} recordings {flaw}: {abridged(affected)}. {consequence}"
+            )
 
     def _without_trained(self, parts: Parts, earlier: TrainedSamples) -> tuple[list[Recording], list[Recording]]:
         """Hold out only speakers whom the initial weights have not heard."""
@@ -226,6 +232,12 @@ class Reader:
         train = [recordings[index] for index in np.flatnonzero(~is_heldout)]
         heldout = [recordings[index] for index in np.flatnonzero(is_heldout)]
         return train, heldout
+
+
+def _flawed(recordings: Sequence[Recording], flaws: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the name and the flaw of those that have one. The problem of a damaged recording begins with its file."""
+    pairs = zip(recordings, flaws, strict=True)
+    return [(recording.problem or recording.utterance.name, flaw) for recording, flaw in pairs if flaw]
 
 
 def _recorded(recordings: Sequence[Recording]) -> Part:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from copy import deepcopy
 from itertools import cycle, islice
 from pathlib import Path
@@ -11,7 +12,16 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
-from benchmarks.common.pretrained import LIBRARY_ERRORS, PREFIX, is_local, library, read, read_model, saved_config
+from benchmarks.common.pretrained import (
+    LIBRARY_ERRORS,
+    PREFIX,
+    is_local,
+    library,
+    only_errors,
+    read,
+    read_model,
+    saved_config,
+)
 from benchmarks.nlp.models import experts
 from horovod_dpsgd.errors import DataError, RecipeError
 
@@ -204,14 +214,9 @@ def classifier(name: str, classes: int, may_fetch: bool) -> Any:
 
     The library reports which weights are new. Only a learner that may fetch shows that.
     """
-    transformers = library()
-    verbosity = transformers.logging.get_verbosity()
-    transformers.logging.set_verbosity(verbosity if may_fetch else transformers.logging.ERROR)
-    try:
-        options = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": torch.float32}
+    options = {"num_labels": classes, "ignore_mismatched_sizes": True, "dtype": torch.float32}
+    with nullcontext() if may_fetch else only_errors():
         return read_model("AutoModelForSequenceClassification", name, may_fetch, **options)
-    finally:
-        transformers.logging.set_verbosity(verbosity)
 
 
 @torch.no_grad()
