@@ -6,13 +6,15 @@ The library is imported only when there is text to tokenize. Learners that find 
 from __future__ import annotations
 
 import hashlib
+import math
+import os
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import pairwise
+from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +24,7 @@ from benchmarks.common.cache import cache_folder, fingerprint, key_of, locked
 from benchmarks.nlp.loading.texts import Part, Text
 from benchmarks.nlp.models import hugging_face
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.system import text_files
+from horovod_dpsgd.system import cgroups, text_files
 from horovod_dpsgd.system.files import sha256, write_whole
 from horovod_dpsgd.terminal.installed import require
 from horovod_dpsgd.terminal.progress import bar, say
@@ -40,6 +42,7 @@ UNKNOWN_LETTER = "\ue000"  # a private-use code point, which no vocabulary has
 PIECE = 2**13  # characters, roughly, that the tokenizer gets at once
 MARGIN = 32  # characters beside a cut that are tokenized to find the tokens at the cut
 BETWEEN_WORDS = re.compile(r"(?<=\w) (?=\w)")
+UNUSED_TOKEN = 2**32 - 1
 FIRST = 2**31  # the bit that marks the first token of a conversation
 ANSWER = 2**30  # the bit that marks the tokens of its answers
 TOKEN = ANSWER - 1  # the bits of the token itself
@@ -68,7 +71,11 @@ class Encoder:
 
     def encode_parts(self, parts: Sequence[Part]) -> np.ndarray:
         """Return the concatenated tokens of consecutive parts of a text."""
-        return self._encode_stretches(parts) if parts and parts[0].context else self._encode_separately(parts)
+        if not (parts and parts[0].context):
+            return self._encode_separately(parts)
+        threads = _threads()  # each gets one stretch at a time: holding the encodings of many slows it down
+        batches = (parts[start : start + threads] for start in range(0, len(parts), threads))
+        return np.concatenate([self._encode_stretches(batch) for batch in batches])
 
     def _encode_stretches(self, parts: Sequence[Part]) -> np.ndarray:
         """Return the tokens that these stretches have in the whole text.
@@ -79,13 +86,31 @@ class Encoder:
         contexts = [part.context or ("", "") for part in parts]
         texts = [before + part.text + after for part, (before, after) in zip(parts, contexts, strict=True)]
         numbers: list[int] = []
-        encodings = self.tokenizer.encode_batch_fast([self._pieces(text) for text in texts], is_pretokenized=True)
-        for text, (before, after), encoding in zip(texts, contexts, encodings, strict=True):
-            ids = encoding.ids
+        for text, (before, after), ids in zip(texts, contexts, self._encode_in_pieces(texts), strict=True):
             first = self._count_leading(text, ids, len(before))
             end = len(ids) - self._count_trailing(text, ids, len(after))
             numbers += ids[first:end]
         return np.array(numbers, np.int64)
+
+    def _encode_in_pieces(self, texts: Sequence[str]) -> Iterator[list[int]]:
+        """Yield the `ids` that `encode_batch` gives these texts."""
+        pieces = [self._pieces(text) for text in texts]
+        encodings = iter(self.tokenizer.encode_batch_fast(list(chain(*pieces)), add_special_tokens=False))
+        prefix, suffix = self._affixes
+        for own_pieces in pieces:
+            ids = list(prefix)
+            for encoding in islice(encodings, len(own_pieces)):
+                ids += encoding.ids
+            yield ids + suffix
+
+    @cached_property
+    def _affixes(self) -> tuple[list[int], list[int]]:
+        """The tokens that the tokenizer puts before and after every text, such as <s> and </s>."""
+        placeholder = self.tokenizer.encode("", add_special_tokens=False)
+        placeholder.pad(1, pad_id=UNUSED_TOKEN)
+        ids = self.tokenizer.post_process(placeholder).ids
+        at = ids.index(UNUSED_TOKEN)
+        return ids[:at], ids[at + 1 :]
 
     def _pieces(self, text: str) -> list[str]:
         """Cut a text between words where that leaves its tokens as they are. Short pieces are tokenized faster."""
@@ -380,6 +405,14 @@ def read_tokenizer(path: Path) -> tokenizers.Tokenizer:
         return library.Tokenizer.from_str(content)
     except Exception as error:  # the library raises plain Exception
         raise DataError(f"{path} is damaged or not a tokenizer of the tokenizers library ({error})") from error
+
+
+def _threads() -> int:
+    """Return the number of threads on which the library encodes a batch."""
+    given = os.environ.get("RAYON_NUM_THREADS", "")
+    if given.isdecimal() and int(given):
+        return int(given)
+    return math.ceil(cgroups.cpus())
 
 
 def _library() -> Any:

@@ -141,7 +141,7 @@ def _trained_tokens(model: Any, options: CommonOptions, added_tokens: Sequence[i
 
 def with_tokens_of(run: Path | None, options: dict[str, Any]) -> dict[str, Any]:
     """Return a model's options with the `trained_tokens` that a stored run has chosen, if there is one."""
-    tokens = run and trained_tokens.of_run(run)
+    tokens = trained_tokens.of_run(run) if run else None
     if tokens is None:
         return options
     return options | {"trained_tokens": tokens}

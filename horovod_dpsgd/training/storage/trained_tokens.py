@@ -45,9 +45,11 @@ def extended(saved: SavedModel, model: Any) -> SavedModel:
 
     Raises ModelError if `model` lacks a row that it did train.
     """
-    earlier = saved.run and of_run(saved.run)
+    if saved.run is None or not hasattr(model, "peft_config"):
+        return saved
+    earlier = of_run(saved.run)
     tokens = of_model(model)
-    if earlier is None or earlier == tokens or not hasattr(model, "peft_config"):
+    if earlier is None or earlier == tokens:
         return saved
     if not set(earlier) <= set(tokens):
         option = f"model_options.trained_tokens={sorted({*earlier, *tokens})}"
