@@ -1,12 +1,12 @@
 """Take one training step: begin the communication, compute the gradient, finish the communication, and update."""
 
 import time
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.pytorch import timeline
+from horovod_dpsgd.pytorch import embeddings, timeline
 from horovod_dpsgd.pytorch.batches import Batch, loss_divisors
 from horovod_dpsgd.training import diagnostics
 from horovod_dpsgd.training.coordinators import Coordinator
@@ -56,11 +56,19 @@ class TrainingStep:
         divisors = loss_divisors(micro_batches)
         losses = []
         for index, micro_batch in enumerate(micro_batches):
-            with self._coordinator.micro_batch(is_last=index == len(micro_batches) - 1):
+            is_last = index == len(micro_batches) - 1
+            with self._coordinator.micro_batch(is_last), self._cheaper_pass(len(micro_batches)):
                 loss = self._loss(micro_batch) / divisors[index]
                 loss.backward()
             losses.append(loss.detach())
         return sum(losses[1:], start=losses[0])  # starting from 0 would launch one more kernel
+
+    def _cheaper_pass(self, passes: int) -> AbstractContextManager[None]:
+        """Return the context that saves time and memory if a task has cut its batch into further, small passes."""
+        recipe = self._recipe
+        if passes > recipe.accumulate and recipe.device == "cpu" and not recipe.compile:
+            return embeddings.adding_rows(self._state.model)
+        return nullcontext()
 
     def _loss(self, batch: Batch) -> Tensor:
         with torch.autocast(self._recipe.device, torch.bfloat16, enabled=self._recipe.amp):

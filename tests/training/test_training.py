@@ -124,7 +124,7 @@ def test_no_model_is_evaluated_twice(mpirun, tmp_path):
 
 
 def test_a_batch_in_parts_makes_the_same_run(mpirun, tmp_path):
-    assert mpirun(2, find_program("accumulation_matches.py"), tmp_path).stdout.count("equal") == 3
+    assert mpirun(2, find_program("accumulation_matches.py"), tmp_path).stdout.count("equal") == 4
 
 
 def test_all_learners_together_see_the_same_data_whatever_their_number(mpirun, tmp_path):

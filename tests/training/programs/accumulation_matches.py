@@ -16,10 +16,25 @@ from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.task import Score, Task
 from tests.support import problems
 
-CLIP_NORM = 0.35  # clips some gradients; the others would show a wrong scale
+CLIP_NORM = 0.1  # clips some gradients; the others would show a wrong scale
 
 learners = problems.start()
 folder = Path(sys.argv[1])
+
+
+class Network(torch.nn.Module):
+    """Further passes add to the gradients of its embeddings in another way. One is tied to the output layer."""
+
+    def __init__(self):
+        super().__init__()
+        self.hidden = torch.nn.Linear(6, 8)
+        self.own = torch.nn.Embedding(2, 8, padding_idx=0)
+        self.tied = torch.nn.Embedding(3, 8)
+
+    def forward(self, inputs):
+        signs = (inputs > 0).long()
+        features = self.hidden(inputs) + self.own(signs[:, 0]) + self.tied(signs[:, 1])
+        return features.tanh() @ self.tied.weight.T / 8
 
 
 class Regression(Task):
@@ -31,7 +46,7 @@ class Regression(Task):
         self.inputs = torch.randn(64, 6, generator=torch.Generator().manual_seed(1), dtype=torch.float64)
 
     def make_model(self):
-        return torch.nn.Sequential(torch.nn.Linear(6, 8), torch.nn.Tanh(), torch.nn.Linear(8, 3)).double()
+        return Network().double()
 
     def train_batches(self, indices):
         for chosen in indices:
@@ -53,11 +68,10 @@ class Uneven(Regression):
         return list(zip(*(field.tensor_split(cuts) for field in batch), strict=True))
 
 
-def train(task: Task, algo: str, parts: int) -> tuple[torch.Tensor, list[float]]:
-    keys = {"algo": algo, "noise_std": 0.01 if algo == "ssgd-star" else 0.0, "accumulate": parts}
+def train(task: Task, keys: dict, parts: int) -> tuple[torch.Tensor, list[float]]:
     recipe = Recipe(
         task="regression", model="two layers", lr=0.1, batch_size=32, max_steps=10, checkpoint_every=0, log_every=1,
-        clip_norm=CLIP_NORM, **keys,
+        clip_norm=CLIP_NORM, accumulate=parts, **keys,
     )  # fmt: skip
     run = folder / "run"
     run.mkdir(exist_ok=True)
@@ -75,10 +89,10 @@ def train(task: Task, algo: str, parts: int) -> tuple[torch.Tensor, list[float]]
     return problems.flat(trainer.model).clone(), losses
 
 
-for algo in ("ssgd", "ssgd-star", "dpsgd"):
-    whole, whole_losses = train(Regression(), algo, 1)
-    for parts, parts_losses in (train(Regression(), algo, 4), train(Uneven(), algo, 1)):
+for keys in ({"algo": "ssgd"}, {"algo": "ssgd-star", "noise_std": 0.01}, {"algo": "dpsgd"}, {"ranks_per_learner": 2}):
+    whole, whole_losses = train(Regression(), keys, 1)
+    for parts, parts_losses in (train(Regression(), keys, 4), train(Uneven(), keys, 1)):
         torch.testing.assert_close(parts, whole, rtol=0, atol=1e-12)
         torch.testing.assert_close(parts_losses, whole_losses, rtol=0, atol=1e-12)
     if learners.rank == 0:
-        print(f"{algo}: equal")
+        print(f"{keys}: equal")
