@@ -297,8 +297,8 @@ def plain(text: str) -> str:
     return text.replace("$", r"\$")
 
 
-def accuracy_by_learner(compared: Comparison) -> Figure:
-    """Draw held-out accuracy by setting: dots for each learner's own weights, a bar for the model at w_a."""
+def error_by_learner(compared: Comparison) -> Figure:
+    """Draw the held-out error by setting: dots for each learner's own weights, a bar for the model at w_a."""
     looks = styles(compared.methods)
     names = [wrapped(setting.name, 80) for setting in compared.settings]
     lines = [line for name in names for line in name.split("\n")]
@@ -307,13 +307,13 @@ def accuracy_by_learner(compared: Comparison) -> Figure:
     for place, setting in enumerate(compared.settings):
         color = looks[setting.method]["color"]
         for run in setting.runs:
-            dots = 100 - run.error_percent_by_learner
+            dots = run.error_percent_by_learner
             axes.plot(dots, np.full(len(dots), place), "o", color=color, alpha=0.7, markersize=5, markeredgewidth=0)
-            axes.plot(100 - run.error_percent, place, "|", color="black", markersize=14)
+            axes.plot(run.error_percent, place, "|", color="black", markersize=14)
     axes.set_yticks(range(len(names)), names)
     axes.set_ylim(len(compared.settings) - 0.5, -0.5)
     axes.grid(axis="y", linewidth=0.4)
-    axes.set_xlabel("held-out accuracy %")
+    axes.set_xlabel("held-out error %")
     return figure
 
 

@@ -237,18 +237,13 @@ def _listed(things: Iterable[Any]) -> str:
     return " and ".join(filter(None, (", ".join(texts[:-1]), *texts[-1:])))
 
 
-def _cell(values: Sequence[float], write: Callable[[float], str], falling: bool = False) -> dict[str, str]:
-    """Return the median, and the range of the finite values if they differ. Values that are not finite count as worst.
-
-    Args:
-        falling: `write` turns larger values into smaller numbers, as errors into accuracies.
-    """
+def _cell(values: Sequence[float], write: Callable[[float], str]) -> dict[str, str]:
+    """Return the median, and the range of the finite values if they differ. Others count as worst."""
     summary = table.median_low_high(values)
     if summary is None:
         return {"median": "–", "range": ""}
     median, low, high = (write(value) if math.isfinite(value) else "diverged" for value in summary)
-    ends = (high, low) if falling else (low, high)
-    return {"median": median, "range": " – ".join(ends) if low != high else ""}
+    return {"median": median, "range": f"{low} – {high}" if low != high else ""}
 
 
 # ---- curves ----
@@ -303,7 +298,7 @@ def _ends(compared: Comparison, metric: str) -> str:
 
 
 def _learners(compared: Comparison) -> dict[str, Any] | None:
-    """Return the accuracy of each learner's own weights and of the model at w_a; None if no run has several."""
+    """Return the error of each learner's own weights and of the model at w_a; None if no run has several."""
     rows = []
     for setting in compared.settings:
         by_learner = [run.error_percent_by_learner for run in setting.runs]
@@ -311,17 +306,17 @@ def _learners(compared: Comparison) -> dict[str, Any] | None:
             continue
         cells = [[run.error_percent for run in setting.runs]]
         cells += [[float(of(errors)) for errors in by_learner if len(errors)] for of in (np.mean, np.max, np.min)]
-        accuracies = [_cell(errors, lambda error: f"{100 - error:.2f}", falling=True) for errors in cells]
-        rows.append((setting.name, [*accuracies, DISTANCE.cell(setting.runs)]))
+        written = [_cell(errors, lambda error: f"{error:.2f}") for errors in cells]
+        rows.append((setting.name, [*written, DISTANCE.cell(setting.runs)]))
     if not rows:
         return None
     alt_text = ". ".join(
         f"{name}: {cells[0]['median']} at w_a, learners {cells[2]['median']} to {cells[3]['median']}"
         for name, cells in rows
     )
-    figure = figures.accuracy_by_learner(compared)
+    figure = figures.error_by_learner(compared)
     what = Markup("Dots: the weights of each learner; bar: the model at w<sub>a</sub>, their mean.")
-    return {"rows": rows, "figure": _figure(figure, "learners", "Held-out accuracy by learner", what, alt_text)}
+    return {"rows": rows, "figure": _figure(figure, "learners", "Held-out error by learner", what, alt_text)}
 
 
 def _staleness(compared: Comparison) -> list[tuple[str, list[str]]]:

@@ -142,8 +142,8 @@ def test_the_head_has_the_outcome_and_explains_the_terms(kept_html):
 
 def test_learners_staleness_settings_environment_and_runs_are_those_of_the_runs(html):
     read = ParsedPage(html)
-    assert read.rows("learners")[1] == ["SSGD", "97.50", "96.00", "94.50", "97.00", "0.250"]
-    assert read.rows("learners")[2][1] == "91.00 91.00 – 98.00", "the diverged run of three counts as the worst"
+    assert read.rows("learners")[1] == ["SSGD", "2.50", "4.00", "5.50", "3.00", "0.250"]
+    assert read.rows("learners")[2][1] == "9.00 2.00 – 9.00", "the diverged run of three counts as the worst"
     assert read.rows("staleness")[1:] == [["AD-PSGD, matching", "25.0", "62.5", "0.0", "0.0", "12.5"]]
     settings = read.rows("settings")
     assert settings[:3] == [

@@ -163,7 +163,7 @@ def test_many_settings_have_a_panel_for_each_condition_and_none_is_covered(tmp_p
         its = axes.get_window_extent()
         assert its.height > figure.dpi and not box.overlaps(its)  # above an inch
         assert len(axes.get_lines()) == 2
-    names = figures.accuracy_by_learner(Comparison(loaded))
+    names = figures.error_by_learner(Comparison(loaded))
     names.savefig(tmp_path / "learners.png")
     assert not recwarn.list
 
