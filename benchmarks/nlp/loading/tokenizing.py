@@ -39,9 +39,10 @@ END_OF_TEXT = "<|endoftext|>"
 NEWLINE = "Ċ"  # "\n" in byte-level tokenizers
 LINE_ENDS = ("[SEP]", "</s>", END_OF_TEXT)  # used as line ends with tokenizers that drop or do not know "\n"
 UNKNOWN_LETTER = "\ue000"  # a private-use code point, which no vocabulary has
-PIECE = 2**13  # characters, roughly, that the tokenizer gets at once
-MARGIN = 32  # characters beside a cut that are tokenized to find the tokens at the cut
-BETWEEN_WORDS = re.compile(r"(?<=\w) (?=\w)")
+PIECE = 2**11  # characters, roughly, that the tokenizer gets at once
+MARGIN = 32  # characters of a stretch that are tokenized with its context, to find where its tokens begin
+# Two whole words on each side. Parts of words would fill the tokenizer's cache of words, which never forgets any
+BETWEEN_WORDS = re.compile(r"(?P<left>(?: \w{1,20}){2})(?P<right>(?: \w{1,20}){2})(?= )")
 UNUSED_TOKEN = 2**32 - 1
 FIRST = 2**31  # the bit that marks the first token of a conversation
 ANSWER = 2**30  # the bit that marks the tokens of its answers
@@ -95,7 +96,7 @@ class Encoder:
     def _encode_in_pieces(self, texts: Sequence[str]) -> Iterator[list[int]]:
         """Yield the `ids` that `encode_batch` gives these texts."""
         pieces = [self._pieces(text) for text in texts]
-        encodings = iter(self.tokenizer.encode_batch_fast(list(chain(*pieces)), add_special_tokens=False))
+        encodings = iter(self.tokenizer.encode_batch(list(chain(*pieces)), add_special_tokens=False))
         prefix, suffix = self._affixes
         for own_pieces in pieces:
             ids = list(prefix)
@@ -117,13 +118,11 @@ class Encoder:
         cuts = [0]
         for start in range(PIECE, len(text), PIECE):
             gap = BETWEEN_WORDS.search(text, start, start + PIECE)
-            if gap and self._splits_at(text, gap.start()):
-                cuts.append(gap.start())
+            if gap and self._splits_between(gap["left"], gap["right"]):
+                cuts.append(gap.start("right"))
         return [text[start:end] for start, end in pairwise([*cuts, len(text)])]
 
-    def _splits_at(self, text: str, cut: int) -> bool:
-        left = text[cut - MARGIN : cut]
-        right = text[cut : cut + MARGIN]
+    def _splits_between(self, left: str, right: str) -> bool:
         return self._ids(left + right) == self._ids(left) + self._ids(right)
 
     def _count_leading(self, text: str, ids: list[int], characters: int) -> int:

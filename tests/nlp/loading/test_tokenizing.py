@@ -154,11 +154,11 @@ def test_a_whole_text_has_the_tokens_of_one_string(tmp_path, style, longest, mon
 @pytest.mark.parametrize("style", TOKENIZERS)
 @pytest.mark.parametrize("spans_words", [False, True])
 def test_pieces_and_edges_leave_a_stretch_the_tokens_that_start_in_it(style, spans_words, monkeypatch):
-    monkeypatch.setattr(tokenizing, "PIECE", 11)
+    monkeypatch.setattr(tokenizing, "PIECE", 21)
     monkeypatch.setattr(tokenizing, "MARGIN", 5)
     encoder = letters(style)
     encoder.tokenizer.add_tokens(["ddddddd", "b cd"] if spans_words else ["ddddddd"])  # longer than the margin
-    text = "ab cd ab  ab\n" * 5 + "d" * 40 + " cd ab" * 5
+    text = "ab cd ab  ab\n" * 3 + "d" * 40 + " cd ab" * 12
     whole = encoder.tokenizer.encode(text)
     for start in range(len(text) - 20):
         end = start + 20
