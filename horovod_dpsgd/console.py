@@ -3,7 +3,7 @@
     horovod-dpsgd train cv|asr|nlp [options]    train with SSGD, SSGD*, DPSGD or AD-PSGD, on each rank of the launcher
     horovod-dpsgd prepare asr|nlp [options]     prepare recordings or large texts for training
     horovod-dpsgd evaluate RUN [options]        score a run's model on its held-out data, or on other data
-    horovod-dpsgd predict RUN FILE... [options] classify, generate text or recognize phones with a run's model
+    horovod-dpsgd predict RUN FILE... [options] classify, generate text or transcribe with a run's model
     horovod-dpsgd report RUN... [options]       compare runs: a table, a figure or a page
     horovod-dpsgd export RUN FILE_OR_FOLDER     write the averaged model as a state dict, or for from_pretrained
     horovod-dpsgd headroom [options]            find the largest stable learning rate of SSGD and DPSGD
@@ -29,7 +29,7 @@ MODULES["status"] = "job.elastic.status"
 SCRIPTS = {
     "train": {
         "cv": "train an image classifier",
-        "asr": "train the acoustic model of a speech recognizer",
+        "asr": "fine-tune Whisper, or train the acoustic model of a speech recognizer",
         "nlp": "train a language model, a chat model or a text classifier",
     },
     "prepare": {

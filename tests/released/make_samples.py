@@ -16,6 +16,7 @@ from pathlib import Path
 import yaml
 from conftest import REPOSITORY, find_program, session_resources
 from PIL import Image
+from support.whisper import save_whisper, write_corpus
 
 from released.jobs import END, SAMPLES, SAVED, launch, train
 
@@ -38,7 +39,16 @@ TEXT = SHARED | {
     "optimizer": "adam",
     "lr": 0.03,
 }
-RECIPES = {"cv-folders": IMAGES, "nlp-text": TEXT, "cv-elastic": IMAGES}
+WHISPER = SHARED | {
+    "task": "whisper",
+    "data_dir": "vowels",
+    "data_options": {"language": "de", "workers": 0},
+    "model": "hf:whisper",
+    "optimizer": "adamw",
+    "lr": 0.003,
+    "eval_own": False,
+}
+RECIPES = {"cv-folders": IMAGES, "nlp-text": TEXT, "cv-elastic": IMAGES, "asr-whisper": WHISPER}
 
 
 def write_data(folder: Path) -> None:
@@ -97,10 +107,15 @@ def make_samples(commit: str, scratch: Path) -> Path:
     assert json.loads((folder / "states/store-0.json").read_text())["version"] == version, "other code was imported"
     shutil.rmtree(folder / "states/resumed", ignore_errors=True)
     write_data(folder)
-    has_elastic_runs = any((source / "horovod_dpsgd/training").rglob("elastic*.py"))
-    for name in RECIPES:
-        if has_elastic_runs or not name.endswith("elastic"):
-            write_run(source, folder, name)
+    names = ["cv-folders", "nlp-text"]
+    if any((source / "horovod_dpsgd/training").rglob("elastic*.py")):
+        names.append("cv-elastic")
+    if (source / "benchmarks/asr/whisper_task.py").exists():
+        save_whisper(folder / "whisper", width=4)
+        write_corpus(folder / "vowels", speakers=("ann", "cy"), suffix="ogg")
+        names.append("asr-whisper")
+    for name in names:
+        write_run(source, folder, name)
     pack(folder, target := SAMPLES / f"{version}-{commit}.tar.xz")
     return target
 

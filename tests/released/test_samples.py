@@ -8,6 +8,7 @@ import tarfile
 from unittest.mock import patch
 
 import pytest
+import soundfile
 import torch
 from conftest import REPOSITORY, find_program, slow
 from export import language, vision
@@ -47,7 +48,22 @@ def heldout_loss_of_export(run, weights, data, config):
         forget_exported_network()
         if config["task"] == "text":
             return float(language.text_loss(run, variables, config["data_options"]["block_size"]))
+        if config["task"] == "whisper":
+            return whisper_loss(data / "cy", variables["model"], variables["processor"])
         return float(vision.heldout_loss(run, variables))
+
+
+def whisper_loss(speaker, model, processor):
+    """Returns the loss per token of one speaker's German recordings, by transformers alone."""
+    processor.tokenizer.set_prefix_tokens(language="de", task="transcribe", predict_timestamps=False)
+    losses = []
+    for path in speaker.glob("*.ogg"):
+        sound, rate = soundfile.read(path, dtype="float32")
+        inputs = processor(audio=sound, sampling_rate=rate, return_tensors="pt")
+        tokens = processor.tokenizer(" " + path.with_suffix(".txt").read_text(), return_tensors="pt").input_ids
+        logits = model(inputs.input_features, decoder_input_ids=tokens[:, :-1]).logits
+        losses += torch.nn.functional.cross_entropy(logits[0, 3:], tokens[0, 4:], reduction="none").tolist()
+    return sum(losses) / len(losses)
 
 
 def forget_exported_network():

@@ -17,7 +17,7 @@ SPECIAL = [f"<|{name}|>" for name in ("startoftranscript", "en", "zh", "de", "tr
 WRITTEN = {"e": "É,", "a": "4", "oh": "O:"}  # with case, a digit, an accent, and a token that Whisper suppresses
 
 
-def save_whisper(folder: Path, **generation) -> Path:
+def save_whisper(folder: Path, width: int = 32, **generation) -> Path:
     import transformers
     from tokenizers.pre_tokenizers import ByteLevel
 
@@ -26,9 +26,9 @@ def save_whisper(folder: Path, **generation) -> Path:
     tokenizer.add_special_tokens({"additional_special_tokens": SPECIAL})
     ends = dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"), tokenizer.eos_token_id)
     tokens = ends | {"decoder_start_token_id": tokenizer.convert_tokens_to_ids(SPECIAL[0])}
-    sizes = {"d_model": 32, "max_source_positions": 50 * SECONDS, "max_target_positions": POSITIONS}
+    sizes = {"d_model": width, "max_source_positions": 50 * SECONDS, "max_target_positions": POSITIONS}
     for part in ("encoder", "decoder"):
-        sizes |= {f"{part}_layers": 1, f"{part}_attention_heads": 2, f"{part}_ffn_dim": 64}
+        sizes |= {f"{part}_layers": 1, f"{part}_attention_heads": 2, f"{part}_ffn_dim": 2 * width}
     torch.manual_seed(0)
     config = transformers.WhisperConfig(vocab_size=len(tokenizer), init_std=0.1, **sizes, **tokens)
     model = transformers.WhisperForConditionalGeneration(config)
@@ -50,13 +50,13 @@ def record(path: Path, *words: str, text: str | None = None) -> Path:
     return path
 
 
-def write_corpus(folder: Path, speakers=("ann", "bob", "cy")) -> Path:
+def write_corpus(folder: Path, speakers=("ann", "bob", "cy"), suffix="wav") -> Path:
     """Each speaker says all words and some pairs of them, at a loudness of their own. `cy` is held out."""
     sentences = [*itertools.product(WRITTEN, repeat=1), ("e", "a"), ("oh", "e"), ("a", "oh")]
     for words in sentences:
         sound = spoken(*words)
         for index, speaker in enumerate(speakers):
-            path = folder / speaker / f"{'-'.join(words)}.wav"
+            path = folder / speaker / f"{'-'.join(words)}.{suffix}"
             path.parent.mkdir(parents=True, exist_ok=True)
             soundfile.write(path, sound * (1 - 0.1 * index), RATE)
             path.with_suffix(".txt").write_text(" ".join(WRITTEN[word] for word in words))
