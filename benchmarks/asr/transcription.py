@@ -88,6 +88,7 @@ class Transcription(Task):
         self._decoder = Decoder(self.whisper, reader.options.pack)
         self._workers = _make_workers(recipe, reader.options.workers)
         self._reported = {each.problem for each in parts.heldout}
+        self._damaged = 0
 
     def make_model(self) -> nn.Module:
         model = whisper_model.read_model(self.recipe.model.removeprefix(pretrained.PREFIX), may_fetch=False)
@@ -179,7 +180,8 @@ class Transcription(Task):
         for problem in filter(None, decoded.problems):
             if problem not in self._reported:
                 self._reported.add(problem)
-                say(f"warning: {problem}: {consequence} (unreadable on this rank so far: {len(self._reported - {''})})")
+                self._damaged += 1
+                say(f"warning: {problem}: {consequence} (this rank has found {self._damaged:,} such so far)")
 
 
 def _summed_loss(logits: Tensor, targets: Tensor) -> Tensor:

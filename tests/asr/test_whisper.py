@@ -157,6 +157,18 @@ def test_unusable_recordings_are_named_and_held_out_ones_still_count(model, data
     assert scores["error_percent"] == run_folder.read_result(run)["heldout"]["error_percent"]
 
 
+@pytest.mark.parametrize("suffix", ["wav", "ogg", "flac", "mp3", "aiff", "au", "w64"])
+def test_a_truncated_file_is_never_taken_for_a_short_recording(model, data, suffix):
+    (data / "ann/e.wav").unlink()
+    path = data / f"ann/e.{suffix}"
+    soundfile.write(path, noise(2.9), RATE)
+    assert "ann/e" in names(whisper_task(model, data), "train")
+    path.write_bytes(path.read_bytes()[: path.stat().st_size * 2 // 3])
+    task = whisper_task(model, data, data_options={"pack": False})
+    (batch,) = task.train_batches([torch.arange(task.samples)])
+    assert len(batch.features) == 11
+
+
 def test_a_damaged_batch_gets_a_substitute_unless_the_disk_is_gone(model, data):
     task = whisper_task(model, data)
     task.parts["train"][0].utterance.audio.unlink()

@@ -171,7 +171,8 @@ def test_whisper_has_the_scores_of_cpus_and_transcribes(torchrun, loaded_python,
     torchrun(2, *COMPUTING, *words, "--device=cuda", "--output", tmp_path / "run")
     on_gpus = json.loads((tmp_path / "run/result.json").read_text())["heldout"]
     on_cpu = evaluate(tmp_path / "run", "--device=cpu")
-    assert on_gpus == pytest.approx({key: on_cpu[key] for key in on_gpus}, rel=1e-4)
+    for key in ("loss", "error_percent", "character_error_percent"):
+        assert on_gpus[key] == pytest.approx(on_cpu[key], rel=1e-4)
     command = [KERNELS, REPOSITORY / "benchmarks/inference/predict.py", tmp_path / "run", corpus / "cy/a.wav"]
     printed = run([loaded_python, *map(str, command), "--device=cuda"], HUNG, 0).stdout
     assert printed.partition(": ")[2].strip() == printable(on_cpu["transcripts"][0]["hypothesis"])

@@ -25,8 +25,9 @@ MAX_FLOAT_PEAK = 100  # floats beyond it have the range of 16-bit samples, as Sc
 MIN_INT32_PEAK = 2**-16  # 32-bit integers that never exceed it have the range of 16-bit samples
 OVERSHOOT = 0.5  # seconds by which a segment may extend past the end of its recording, as in Kaldi
 USUAL_RATES = range(4_000, 400_000)
-# libsndfile reads what is left of a truncated WAV or AIFF, and only notes this in its log
-SIZE_MISMATCH = re.compile(r"^ *(data|SSND) : (?P<announced>\d+) \(should be (?P<present>\d+)\)", re.MULTILINE)
+# libsndfile reads what is left of a truncated file, and only notes in its log that it is
+SIZE_MISMATCH = re.compile(r"(data|SSND|riff|Data Size) +: (?P<announced>\d+) \(should be (?P<present>\d+)\)")
+BROKEN_OGG = ("Last page lacks an end-of-stream bit", "Junk after the last page")  # either alone is harmless
 UNKNOWN_SIZE = 0x7F000000  # programs that write to a pipe announce at least so many bytes
 FRAME_SECONDS = 0.025  # length of a frame; a new one begins every 10 ms
 
@@ -68,14 +69,21 @@ def duration(path: Path, excerpt: Excerpt = WHOLE) -> float:
     """Return the seconds of an excerpt by the file's header. Raises DataError if it is damaged, or was cut short."""
     with _opened(path, excerpt) as file:
         seconds = file.frames / file.samplerate
-        mismatch = SIZE_MISMATCH.search(file.extra_info)
+        log = file.extra_info
     if excerpt.end is not None:
         seconds = min(seconds, excerpt.end)
-    elif mismatch and int(mismatch["present"]) < int(mismatch["announced"]) < UNKNOWN_SIZE:
-        raise DataError(f"{path} is cut short: its header announces more than these {seconds:.1f} s")
+    elif _is_truncated(log):
+        raise DataError(f"{path} is cut short after {seconds:.1f} s")
     seconds = max(seconds - excerpt.begin, 0)
     _check_contents(path, excerpt, seconds, peaks=[])
     return seconds
+
+
+def _is_truncated(log: str) -> bool:
+    mismatch = SIZE_MISMATCH.search(log)
+    if mismatch:
+        return int(mismatch["present"]) < int(mismatch["announced"]) < UNKNOWN_SIZE
+    return all(line in log for line in BROKEN_OGG)
 
 
 @contextmanager
