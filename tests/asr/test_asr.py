@@ -290,8 +290,8 @@ def test_the_paper_s_recipes_have_its_rates(name, samples):
     assert read.model_options == {"layers": 6, "cells": 1024, "bottleneck": 256, "states": 32_000, "input": 260}
 
 
-@pytest.mark.parametrize("name", [path.stem for path in sorted(RECIPES.glob("*.yaml"))])
-def test_every_recipe_makes_a_task(name, monkeypatch):
+@pytest.mark.parametrize("name", sorted({path.stem for path in RECIPES.glob("*.yaml")} - {"fine-tune-whisper"}))
+def test_every_recipe_of_an_acoustic_model_makes_a_task(name, monkeypatch):
     read = recipe_file.load(name, RECIPES, {"synthetic": True})
     monkeypatch.setitem(speech_task.SYNTHETIC_SAMPLES, read.task, 10_000)
     task = SpeechTask(read)

@@ -47,13 +47,10 @@ def trained(folder, model, corpus, learners):
     """A run that has learned the vowels."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("XDG_CACHE_HOME", str(folder / "cache"))
-        options = {
-            "data_options": {"language": "German", "pack": False},
-            "max_steps": 100,
-            "lr": 0.01,
-            "eval_every": 50,
-        }
-        task = whisper_task(model, corpus, **FULL, **options)
+        options = {"language": "German", "pack": False}
+        # With all samples in each batch and this learning rate, rounding does not change where the run ends
+        keys = {"batch_size": 12, "lr": 0.005, "max_steps": 100, "eval_every": 50}
+        task = whisper_task(model, corpus, data_options=options, **FULL, **keys)
         return train(task.recipe, task, learners, folder / "trained")
 
 

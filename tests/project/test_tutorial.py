@@ -158,7 +158,7 @@ def test_recordings_become_words(loaded_python, tmp_path, soak):
         write_corpus(tmp_path / "commands")
         soundfile.write(tmp_path / "command.wav", spoken("oh", "e"), RATE)
         train += f" --set model=hf:{save_whisper(tmp_path / 'whisper')} --set model_options.lora_rank=0"
-        train += " --set data_options.pack=false --batch-size 4 --lr 0.01 --epochs 30"
+        train += " --set data_options.pack=false --batch-size 12 --lr 0.005 --epochs 120"
         heard = "command.wav: O: É,\n"
     terminals.run(train, trained)
     assert terminals.run(predict).startswith(heard)
