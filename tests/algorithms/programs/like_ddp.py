@@ -15,6 +15,8 @@ from torch import nn
 import horovod_dpsgd as dpsgd
 
 CLASSES, FEATURES, STEPS = 300, 16, 300
+# The share scatters by about 0.04 from step to step, and the timing of asynchronous learners decides where it ends
+MEASURED_AT = range(STEPS, STEPS + 300, 30)
 keywords = json.loads(sys.argv[1])
 torch.manual_seed(0)
 centers, frequencies = torch.randn(CLASSES, FEATURES), 1 / torch.arange(2.0, CLASSES + 2)
@@ -32,19 +34,22 @@ def train_classifier():
     optimizer = dpsgd.DecentralizedOptimizer(adam, model, rescale_updates=True, **keywords)
     heldout, _ = draw(2000)
     torch.manual_seed(1 + dpsgd.rank())
-    while optimizer.steps_taken < STEPS:
-        inputs, labels = draw(16)
-        optimizer.zero_grad()
-        loss = nn.functional.cross_entropy(nn.functional.linear(inputs, model["head"], model["bias"]), labels)
-        (loss + model["own"][dpsgd.rank()]).backward()
-        optimizer.step()
-    has_others = float(adam.state[model["own"]]["exp_avg_sq"].count_nonzero() > 1)
-    with optimizer.averaged():
-        probabilities = nn.functional.linear(heldout, model["head"], model["bias"]).softmax(1).mean(0)
-        result = {"profiles": optimizer.algorithm.learners.mean_of(has_others) > 0}
+    shares = []
+    for end in MEASURED_AT:
+        while optimizer.steps_taken < end:
+            inputs, labels = draw(16)
+            optimizer.zero_grad()
+            loss = nn.functional.cross_entropy(nn.functional.linear(inputs, model["head"], model["bias"]), labels)
+            (loss + model["own"][dpsgd.rank()]).backward()
+            optimizer.step()
+        has_others = float(adam.state[model["own"]]["exp_avg_sq"].count_nonzero() > 1)
+        with optimizer.averaged():
+            probabilities = nn.functional.linear(heldout, model["head"], model["bias"]).softmax(1).mean(0)
+            result = {"profiles": optimizer.algorithm.learners.mean_of(has_others) > 0}
+        share = probabilities[CLASSES // 2 :].sum() / (frequencies[CLASSES // 2 :].sum() / frequencies.sum())
+        shares.append(share.item())
     assert adam.param_groups[0]["betas"] == (0.9, 0.9)
-    share = probabilities[CLASSES // 2 :].sum() / (frequencies[CLASSES // 2 :].sum() / frequencies.sum())
-    return result | {"rare": share.item()}, optimizer
+    return result | {"rare": sum(shares) / len(shares)}, optimizer
 
 
 def take_small_steps():
