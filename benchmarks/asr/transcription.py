@@ -117,7 +117,8 @@ class Transcription(Task):
         tokens = max(map(len, self.reader.all_tokens(train)))
         if not self.reader.options.pack:
             return self._decoder.full(samples, tokens)
-        # Of the packed windows at most one is half empty, in both its sound and its tokens
+        # Any two packed windows together exceed the limit of sound or of tokens, or they would have been joined.
+        # So packing needs at most twice as many windows as the recordings fill, and one more.
         share = max(each.seconds for each in train) / limits.seconds + tokens / limits.tokens
         windows = min(samples, ceil(2 * share * samples) + 1)
         return self._decoder.full(windows, min(limits.tokens, samples * tokens))

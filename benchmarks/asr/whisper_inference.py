@@ -33,7 +33,7 @@ class Piece(NamedTuple):
 
     Attributes:
         number: That of the input.
-        sound: None at its beginning, so that a silent input has a piece too.
+        sound: Its samples. Each input begins with a piece that has None, so that a silent one gets a result too.
         text: What Whisper has heard.
     """
 

@@ -36,7 +36,7 @@ class Limits(NamedTuple):
 
 
 class Whisper:
-    """All of a Whisper but its weights.
+    """The processor and the decoding settings of a Whisper model. Its weights are loaded by `read_model`.
 
     Args:
         processor: Its feature extractor and tokenizer.
@@ -214,7 +214,7 @@ def _make_greedy(generation: Any, positions: int) -> None:
 
 
 def _prompt(generation: Any) -> list[int]:
-    """The start token is not the model's `bos_token_id`."""
+    """Return the special tokens before a transcript. The first is not the model's `bos_token_id`."""
     tokens = [generation.decoder_start_token_id]
     if generation.is_multilingual:
         tokens.append(generation.lang_to_id[f"<|{generation.language}|>"])

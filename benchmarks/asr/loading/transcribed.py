@@ -125,7 +125,7 @@ class Reader:
             raise DataError(f"{data} lacks the held-out recordings that the run began with")
 
         is_changed = changes.gone | changes.replaced
-        changes.added[:] = False  # these are also all that the run has left out
+        changes.added[:] = False  # otherwise each recording that the run has left out would be reported as new
         differences = "; ".join(changes.describe(with_moved=False))
         if differences:
             self.say(f"warning: {data} has changed since the run began: {differences}")
@@ -155,7 +155,7 @@ class Reader:
             yield from self.tokens(recordings[start : start + TOKENIZED_AT_ONCE])
 
     def flaws(self, recordings: Sequence[Recording]) -> list[str]:
-        """Return for each recording why it has no loss, as a phrase about several, or else ""."""
+        """Return for each recording why it cannot be trained on, such as "are longer than 30 s", or "" if it can."""
         limits = self.whisper.limits
         flaws = []
         for recording, tokens in zip(recordings, self.all_tokens(recordings), strict=True):
