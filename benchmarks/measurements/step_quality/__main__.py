@@ -23,6 +23,7 @@ import torch
 from benchmarks.measurements.comparison.runs import TEXT_HELP, find_text
 from benchmarks.measurements.step_quality.results import DEFAULT_WIDTH, Results
 from benchmarks.measurements.step_quality.training import RunSettings
+from benchmarks.measurements.step_quality.tuning import descend
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
@@ -53,16 +54,8 @@ def tuning_steps(run: RunSettings) -> int:
 
 
 def tuned(run: RunSettings, results: Results) -> RunSettings:
-    """Tune one setting after the other: try lower values for as long as the loss falls, and then higher ones."""
-    best = replace(run, seed=TUNING_SEED, steps=tuning_steps(run))
-    for key, grid in GRIDS.items():
-        if getattr(best, key) is None:
-            continue
-        for values in (grid[::-1], grid):
-            for value in values[values.index(getattr(best, key)) + 1 :]:
-                if results.loss(best) <= results.loss(other := replace(best, **{key: value})):
-                    break
-                best = other
+    """Return the run with the settings that are best on a shorter run with a separate seed."""
+    best = descend(replace(run, seed=TUNING_SEED, steps=tuning_steps(run)), GRIDS, results.loss)
     return replace(best, seed=run.seed, steps=run.steps)
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from benchmarks.measurements.comparison.learner import language_task
 from benchmarks.measurements.harness.store import ResultStore
-from benchmarks.measurements.step_quality.training import RunSettings, train
+from benchmarks.measurements.step_quality.training import COMPRESSION, RunSettings, train
 from horovod_dpsgd.terminal.progress import say
 
 DEFAULT_WIDTH = 64
@@ -40,7 +40,7 @@ class Results:
         self.task = language_task(text, width=64)
         self._text = text.name
         self._reuses_older = reuses_older
-        self._store = ResultStore(path, defaults={"width": DEFAULT_WIDTH})
+        self._store = ResultStore(path, defaults={"width": DEFAULT_WIDTH, "compression": COMPRESSION})
         self._inputs = {"code": code_digest(), "tokens": self.task.known_by()}
         self.older_commits: dict[str, set[str]] = {}
 

@@ -11,6 +11,7 @@ from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import auto_topology
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.mixing import Mixing
 
 COMPRESSION = 64
@@ -27,9 +28,10 @@ class RunSettings:
     Attributes:
         method: "ddp", "dpsgd", "compressed", "slow-momentum", "diloco" or "at-mean". The last is "compressed" with all
             gradients taken at the mean weights. No real job can do that: it shows what the drift between learners
-            costs. "two-hosts" is what `topology="auto"` chooses for a large model on two hosts.
+            costs. "two-hosts" is the optimizer's `topology="auto"` for a large model on two hosts.
         width: The size of the model's hidden states.
         batch: The sequences of all learners together.
+        compression: The N of the methods that use `compression=N` between pairs.
     """
 
     method: str
@@ -42,6 +44,7 @@ class RunSettings:
     beta_2: float
     outer_lr: float | None = None
     outer_momentum: float | None = None
+    compression: float = COMPRESSION
 
 
 Run = RunSettings  # its released name
@@ -62,7 +65,7 @@ def make_settings(run: RunSettings) -> Settings:
         return Settings.of(graph, Mixing(auto_topology.COMPRESSION), clip_norm=CLIP_NORM, rescale_updates=True)
     return Settings.of(
         topology.Matching(run.learners, run.seed),
-        Mixing(compression="none" if run.method == "dpsgd" else COMPRESSION),
+        Mixing(compression="none" if run.method == "dpsgd" else run.compression),
         clip_norm=CLIP_NORM,
         rescale_updates=True,
         slow_momentum=run.method == "slow-momentum",
@@ -70,7 +73,9 @@ def make_settings(run: RunSettings) -> Settings:
 
 
 def train(run: RunSettings, task: LanguageTask) -> float:
-    """Return the held-out loss of the learners' mean weights."""
+    """Return the held-out loss of the learners' mean weights. Raises UserError if the text is too short."""
+    if run.steps * run.batch > task.samples:
+        raise UserError(f"the text has only {task.samples // run.batch} batches, but a run needs {run.steps}")
     llama = Llama(task.classes, run.width)
     n = run.learners
     settings = make_settings(run)
