@@ -126,7 +126,11 @@ class Decentralized(Adaptable):
         groups = self._groups_of(self._origins)
         topology = topology or self.topology
         is_bounded = self.rescaler.traits.is_like_adam
-        return partial(ModuloCodec, self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
+        codec = partial(ModuloCodec, self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
+        if self.asynchronous:  # its pending corrections need the memory
+            return codec
+        # One of several ranks may use as much scratch memory as a single one, and so launches fewer kernels
+        return partial(codec, model_bytes=self.parameters.nbytes)
 
     def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:
         """Return the index of each parameter's group in the optimizer. A master copy has that of its parameter."""

@@ -130,6 +130,7 @@ def average_gradients(
     divisor: int,
     group: Group,
     wait: Callable[[Done], None],
+    bucket_elements: Callable[[int, torch.dtype], int] = scratch_elements,
 ) -> None:
     """Set each gradient to its sum over a group, divided by `divisor`. Collective.
 
@@ -142,6 +143,7 @@ def average_gradients(
         divisor: The number of ranks that count in the mean.
         group: The ranks to sum over.
         wait: Waits for an all-reduce.
+        bucket_elements: Returns the size of a bucket, given the bytes of all gradients and the type of the sum.
     """
     dense: list[Tensor] = []
     owners: list[tuple[Tensor, bool]] = []  # of each dense gradient: its parameter, and whether to make it sparse again
@@ -153,7 +155,7 @@ def average_gradients(
             owners.append((p, ranks_with_sparse == ranks_with_gradient))
 
     sum_dtype = torch.float64 if any(p.dtype == torch.float64 for p in parameters) else torch.float32
-    limit = scratch_elements(sum(p.nbytes for p in parameters), sum_dtype)
+    limit = bucket_elements(sum(p.nbytes for p in parameters), sum_dtype)
     with group.in_sequence(wait) as finish:
         for total in in_buckets(dense, limit, sum_dtype, group.device):
             finish(group.all_reduce(total))

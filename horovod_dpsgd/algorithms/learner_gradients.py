@@ -23,11 +23,15 @@ from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.process_group import connect_gpus
+from horovod_dpsgd.parameters import scratch_elements
 from horovod_dpsgd.pytorch import backward, ddp, hooks, timeline
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.system import processes
 
 Optimizer = torch.optim.Optimizer
+
+# The allocator reuses a buffer of this size, and so does MPI. A large one would be paged in again at every step
+HOST_BUCKET_BYTES = 2**23
 
 
 class Phase(IntEnum):
@@ -288,13 +292,20 @@ class LearnerGradients:
                 chosen.append(p)
                 kinds.append(kind)
         if chosen:
-            average_gradients(chosen, has_batch, kinds, int(ranks_with_batches), self.group, self.wait)
+            divisor = int(ranks_with_batches)
+            average_gradients(chosen, has_batch, kinds, divisor, self.group, self.wait, self.bucket_elements)
         self._averaged |= set(map(id, chosen))
         if self._has_joined:
             for p in chosen:
                 p.grad = None  # or the script's next backward pass might add to them
         if self._hooks and not all(p in self._hooks for p in chosen):
             self._add_hooks()  # they have been unfrozen or added
+
+    def bucket_elements(self, nbytes: int, dtype: torch.dtype) -> int:
+        """Return how many elements of a model of `nbytes` one operation of `group` takes."""
+        if self.group.device.type == "cpu" and self.ranks.nodes == 1:
+            return HOST_BUCKET_BYTES // dtype.itemsize
+        return scratch_elements(nbytes, dtype)
 
     def wait(self, done: Done) -> None:
         """Wait for an operation among the learner's ranks. Stall messages use the ranks of the whole job."""

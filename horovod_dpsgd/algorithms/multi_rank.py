@@ -22,10 +22,10 @@ from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
 from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.gossip.blocks import has_strides
-from horovod_dpsgd.gossip.buckets import in_buckets
+from horovod_dpsgd.gossip.buckets import all_gather_, in_buckets
 from horovod_dpsgd.job.elastic.shared_memory import SharedMemoryGroup
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, checksum, scratch_elements
+from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, checksum
 from horovod_dpsgd.pytorch import process_groups, timeline
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 
@@ -116,20 +116,22 @@ class Replicated(Replica):
 
     def write_back(self) -> None:
         """Give the model every rank's row. Call `read` before the row is changed."""
-        self._broadcast(dict(enumerate(self._rows)))
+        whole = self._parameters
+        limit = self.gradients.bucket_elements(whole.nbytes, whole.dtype)
+        with timeline.section("waiting_for_partners"):
+            all_gather_(self._rows, limit, whole.dtype, self.gradients.group, self.gradients.wait)
         for p, copy in self._moved():
             p.detach().copy_(copy)
 
     @timeline.section("waiting_for_partners")
-    def _broadcast(self, parts: dict[int, list[Tensor]]) -> None:
-        """Overwrite each part of the weights with that of the rank under which it is listed."""
+    def _broadcast(self, root: int) -> None:
+        """Overwrite all weights with those of one of this learner's ranks."""
         whole = self._parameters
         group = self.gradients.group
-        limit = scratch_elements(whole.nbytes, whole.dtype)
+        limit = self.gradients.bucket_elements(whole.nbytes, whole.dtype)
         with group.in_sequence(self.gradients.wait) as finish:
-            for root, tensors in parts.items():
-                for flat in in_buckets(tensors, limit, whole.dtype, group.device):
-                    finish(group.broadcast(flat, root))
+            for flat in in_buckets(whole.parameters, limit, whole.dtype, group.device):
+                finish(group.broadcast(flat, root))
 
     def bytes_sent(self, has_exchanged: bool, between_nodes: bool) -> int:
         """Return the bytes of a ring all-reduce of the gradients, plus half as many to gather exchanged weights."""
@@ -177,7 +179,7 @@ class Replicated(Replica):
 
     def after_update(self, rescaler: Any) -> None:
         if self._root is not None:
-            self._broadcast({self._root: self._parameters.parameters})
+            self._broadcast(self._root)
             rescaler.load_state_dict(self.gradients.ranks.broadcast(rescaler.state_dict(), self._root))
             self.updated_by = self._root
 

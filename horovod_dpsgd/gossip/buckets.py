@@ -1,20 +1,23 @@
 """Collective operations on many tensors, in buckets that are small next to them."""
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
+from itertools import zip_longest
 from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.blocks import cut
-from horovod_dpsgd.parameters import copy_by_dtype
+from horovod_dpsgd.job.groups import Done, Group
+from horovod_dpsgd.parameters import ALIGNMENT, copy_by_dtype
 
 Item = TypeVar("Item")
 
 
 def in_buckets(tensors: Sequence[Tensor], limit: int, dtype: torch.dtype, device: torch.device) -> Iterator[Tensor]:
     """Yield copies of the tensors' elements, at most `limit` at a time, and write back what the caller leaves there."""
-    scratch = torch.empty(min(limit, sum(t.numel() for t in tensors)), dtype=dtype, device=device)
+    scratch = torch.empty(min(limit, _numel(tensors)), dtype=dtype, device=device)
     for pieces in views_by_bucket(tensors, limit):
         sizes = [piece.numel() for piece in pieces]
         flat = scratch[: sum(sizes)]
@@ -22,6 +25,57 @@ def in_buckets(tensors: Sequence[Tensor], limit: int, dtype: torch.dtype, device
         torch._foreach_copy_(views, pieces)
         yield flat
         copy_by_dtype(pieces, views)
+
+
+def all_gather_(
+    rows: Sequence[Sequence[Tensor]], limit: int, dtype: torch.dtype, group: Group, wait: Callable[[Done], None]
+) -> None:
+    """Overwrite the tensors of `rows[k]` with those of rank k, on all ranks of a group. Collective.
+
+    Args:
+        rows: One-dimensional tensors for each rank.
+        limit: About how many elements of all rows together are gathered at a time.
+        dtype: The type in which they are sent.
+        group: The ranks.
+        wait: Waits for an all-gather.
+    """
+    longest = max(_numel(row) for row in rows)
+    width = _aligned(min(longest, limit // len(rows)))
+    scratch = torch.empty(len(rows) * width, dtype=dtype, device=group.device)
+    buckets_by_rank = [_full_buckets(row, width) for row in rows]
+    with group.in_sequence(wait) as finish:
+        for buckets in zip_longest(*buckets_by_rank, fillvalue=list[Tensor]()):
+            used = _aligned(max(map(_numel, buckets)))
+            table = scratch[: len(rows) * used].view(len(rows), used)
+            destinations = []
+            sources = []
+            for rank, pieces in enumerate(buckets):
+                places = table[rank, : _numel(pieces)].split([len(piece) for piece in pieces])
+                if rank == group.rank:
+                    copy_by_dtype(list(places), pieces)
+                else:
+                    destinations += pieces
+                    sources += places
+            finish(group.all_gather(table))
+            copy_by_dtype(destinations, sources)
+
+
+def _full_buckets(flat_tensors: Sequence[Tensor], size: int) -> list[list[Tensor]]:
+    """Like `views_by_bucket`, but each group except the last has exactly `size` elements."""
+    lengths = [len(t) for t in flat_tensors]
+    buckets = []
+    for block in cut(lengths, size, uncut=[False] * len(lengths)):
+        buckets.append([flat_tensors[index].data.narrow(0, first, count) for index, first, count in block])
+    return buckets
+
+
+def _numel(tensors: Sequence[Tensor]) -> int:
+    return sum(t.numel() for t in tensors)
+
+
+def _aligned(length: int) -> int:
+    """Round a length up, so that every row begins at an address from which a GPU copies at full speed."""
+    return max(1, math.ceil(length / ALIGNMENT)) * ALIGNMENT
 
 
 def views_by_bucket(tensors: Sequence[Tensor], limit: int) -> list[list[Tensor]]:

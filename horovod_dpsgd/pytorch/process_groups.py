@@ -58,6 +58,12 @@ def swap(nccl: Any, message: Tensor, inboxes: dict[int, Tensor]) -> distributed.
     return work
 
 
+def all_gather(nccl: Any, out: Tensor, own: Tensor) -> distributed.Work:
+    """Start to gather each rank's `own` into `out`, as `all_gather_into_tensor` does. `own` may be a part of `out`."""
+    work: distributed.Work = private(nccl, "_allgather_base", "gather weights from other GPUs")(out, own)
+    return work
+
+
 def end(nccl: Any, how: str) -> None:
     """End a communicator by its method "shutdown" or "abort". Older releases have `_shutdown` alone, which aborts."""
     private(nccl, how if hasattr(nccl, how) else "_shutdown", "disconnect GPUs")()

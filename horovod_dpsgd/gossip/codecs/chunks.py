@@ -20,10 +20,17 @@ class Chunks:
     of chunks is then spread over all layers, which ends at a lower loss than averaging one layer after the other.
 
     groups: a number for each parameter. at_once: how many chunks to compute with at a time, to bound the memory.
+    model_bytes: the size of the model on this device, if `parameters` are only a part of it.
     """
 
     def __init__(
-        self, parameters: FlatParameters, groups: Sequence[int], length: int, stride: int, device: torch.device
+        self,
+        parameters: FlatParameters,
+        groups: Sequence[int],
+        length: int,
+        stride: int,
+        device: torch.device,
+        model_bytes: int = 0,
     ) -> None:
         self._parameters = parameters
         self.length = length
@@ -37,7 +44,7 @@ class Chunks:
                     self._end += size
             self._end += -self._end % length
         # On a CPU the temporary tensors should fit into the cache. On a GPU each pass costs launches
-        on_gpu = scratch_elements(parameters.nbytes, torch.float32)
+        on_gpu = scratch_elements(model_bytes or parameters.nbytes, torch.float32)
         self.at_once = max(1, (BLOCK_ELEMENTS // 4 if device.type == "cpu" else on_gpu) // length)
 
     def __len__(self) -> int:

@@ -79,6 +79,7 @@ class ModuloCodec(Codec):
     groups: the optimizer's group of each parameter. No chunk spans two, since all its weights get the same noise.
     device: of the weights that the methods get, if it is not that of the parameters.
     has_bounded_updates: whether the optimizer normalizes its updates, as Adam does. Only then are weights extrapolated.
+    model_bytes: see `Chunks`.
     chunks: reads and changes the weights. The codec never touches them in another way.
 
     Messages may also be in host memory. The device then holds only one batch of their chunks at a time.
@@ -95,6 +96,7 @@ class ModuloCodec(Codec):
         device: torch.device | None = None,
         *,
         has_bounded_updates: bool = False,
+        model_bytes: int = 0,
     ) -> None:
         graph = topology.graph
         device = device or parameters.device
@@ -104,7 +106,7 @@ class ModuloCodec(Codec):
         budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
         length = min(MAX_LENGTH, max(MIN_LENGTH, 2 ** int(math.log2(budget / 4))))
         stride = min(MAX_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
-        self.chunks = Chunks(parameters, groups, length, stride, device)
+        self.chunks = Chunks(parameters, groups, length, stride, device, model_bytes)
         self._resize(int(budget // (length // 2 + CHUNK_HEADER)))
         self._full_count = self._count
         self._position: int | None = None  # the first chunk of a share that does not move on

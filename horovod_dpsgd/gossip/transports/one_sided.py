@@ -43,6 +43,8 @@ TRANSPORTS = (ONE_SIDED, MESSAGES)
 TESTED_LIBRARIES = re.compile(r"Open MPI v5\.(?!0\.\d(?!\d))|MPICH Version:\s*[45]\.")
 
 CACHE_LINE = 64
+PAUSE_PER_WAIT = 0.05
+LONGEST_PAUSE = 4e-3  # seconds
 
 TRIAL_BYTES = 2**23
 TRIAL_SWAPS = 4
@@ -110,12 +112,23 @@ class OneSidedMessages(MPIMessages):
         """
         swap_with = self._swap_in_place if self._inbox_window else self._swap_packets
         jobs = [swap_with(rank, _bytes(outgoing[rank]), _bytes(inbox), tag) for rank, inbox in incoming.items()]
+        start = time.monotonic()
         while True:
             jobs = [job for job in jobs if next(job, None) is not None]  # advances each job, and keeps the unfinished
             if not jobs:
                 return
-            yield MOVING
+            yield self._pause(time.monotonic() - start)
             self.poll()  # reading the window is no call that lets MPI write to it
+
+    def _pause(self, waited: float) -> float:
+        """Return the seconds until the next poll of a swap that has taken `waited` seconds so far.
+
+        Each poll takes a core and the GIL from the training thread. A packet fits into the socket's buffer, so a late
+        one is polled for less often. A large message would stall instead.
+        """
+        if self._inbox_window:
+            return MOVING
+        return min(max(MOVING, PAUSE_PER_WAIT * waited), LONGEST_PAUSE)
 
     def _swap_packets(self, rank: int, weights: np.ndarray, inbox: np.ndarray, step: int) -> Job:
         """Swap small weights as one packet."""

@@ -1,4 +1,4 @@
-"""The interface to the other learners: three collective operations, and small messages from one learner to another.
+"""The interface to the other learners: a few collective operations, and small messages from one learner to another.
 
 `Learners` builds all others on these. Operations return at once, with a function that tests whether this learner's part
 is done. It has to be called until it returns True, since some libraries make progress only when they are asked.
@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import pickle
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import Any, NoReturn
 
 import torch
@@ -80,6 +81,17 @@ class Group(ABC):
     @abstractmethod
     def all_to_all(self, out: Tensor, own: Tensor) -> Done:
         """Send row k of `own` [size, ...] to learner k, and receive its row for this learner in row k of `out`."""
+
+    def all_gather(self, rows: Tensor) -> Done:
+        """Overwrite row k of `rows` [size, length] with that of learner k."""
+
+        def broadcast_each() -> Iterator[bool]:
+            for root, row in enumerate(rows):
+                done = self.broadcast(row, root)
+                while not done():
+                    yield False
+
+        return partial(next, broadcast_each(), True)
 
     def in_sequence(self, wait: Callable[[Done], None]) -> AbstractContextManager[Callable[[Done], None]]:
         """Yield the function to call after each of several operations, before computing with its result.

@@ -114,6 +114,14 @@ class MPIGroup(Group):
         pieces = parts(tensor.view(-1).view(torch.uint8))
         return all_done([self.world.Ibcast(piece, root) for piece in pieces], pieces)
 
+    def all_gather(self, rows: Tensor) -> Done:
+        from mpi4py import MPI
+
+        if rows.nbytes > LARGEST:
+            return super().all_gather(rows)
+        buffer = rows.view(torch.uint8).numpy()
+        return all_done([self.world.Iallgather(MPI.IN_PLACE, buffer)], [buffer])
+
     def all_to_all(self, out: Tensor, own: Tensor) -> Done:
         buffers = [tensor.view(torch.int16).numpy() for tensor in (own, out)]
         return all_done([self.world.Ialltoall(*buffers)], buffers)

@@ -48,6 +48,11 @@ class NcclGroup(TorchGroup):
         self._started.update(range(self.size))
         return super().broadcast(tensor, root)
 
+    def all_gather(self, rows: Tensor) -> Done:
+        self._started.update(range(self.size))
+        as_bytes = rows.view(torch.uint8)
+        return self._track(process_groups.all_gather(self.messages, as_bytes.view(-1), as_bytes[self.rank]))
+
     def swap(self, message: Tensor, inboxes: dict[int, Tensor]) -> Done:
         """Send `message` to all learners in `inboxes`, and receive theirs there, in one kernel."""
         self._started.update(inboxes.keys())

@@ -25,17 +25,21 @@ WARM_UP, STEPS = 2, 4
 parameters.MIN_SCRATCH = 16  # so that a small model has as many buckets as a large one
 parser = problems.parser()
 parser.add_argument("--hierarchical", action="store_true")
+parser.add_argument("--compression", type=float, help="with AdamW and rescale_updates, as `auto` chooses for recipes")
 args = parser.parse_args()
 learners = problems.start(args.nodes[0])
 torch.cuda.set_device(learners.rank)
 model = torch.nn.ParameterList(torch.empty(64, 64, device="cuda") for _ in range(60))
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
+if args.compression:
+    optimizer = torch.optim.AdamW(model.parameters(), fused=True)
 if args.hierarchical:
     graph = topology.Hierarchical(learners.size, node_of=learners.node_of)
     algorithm = DPSGD(optimizer, model, learners, Settings.of(graph, Mixing(4)))
 else:
     replica = Replicated(optimizer, model, learners, subgroups.members(learners.node_of, "host"))
-    algorithm = DPSGD(optimizer, model, learners, Settings(topology.create("matching", learners.nodes)), replica)
+    settings = Settings.of(topology.Matching(learners.nodes), Mixing(args.compression or "none"), rescale_updates=True)
+    algorithm = DPSGD(optimizer, model, learners, settings, replica)
 completed = mock.patch.object(NcclGroup, "completed", autospec=True, side_effect=NcclGroup.completed).start()
 for step in range(WARM_UP + STEPS):
     if step == WARM_UP:
