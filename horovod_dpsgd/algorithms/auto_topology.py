@@ -3,6 +3,10 @@
 Random pairs send a model for each pair that spans two hosts: more than four from a host of eight learners. An exact
 mean inside each host, of which a quarter crosses in each step, sends less than any all-reduce. It also keeps a learner
 on each rank, which is what makes DPSGD stable at large learning rates. results/two-hosts has the measurements.
+
+Adam has no such stability to lose. It needs far fewer steps if each host is one learner, as results/time-to-loss shows.
+That makes `backward()` collective among a host's ranks, so only the training programs choose it by themselves (see
+`training.config.topology_choice`). A script gets a hint.
 """
 
 import functools
@@ -18,9 +22,11 @@ from horovod_dpsgd.topology import Hierarchical, Matching
 
 log = logging.getLogger(__name__)
 
-COMPRESSION = 4.0
+COMPRESSION = 4.0  # with a learner on each rank
+HOST_COMPRESSION = 16.0  # with each host as one learner
 MIN_WEIGHTS = 1_000_000  # a smaller model loses more by the second wait inside a host than it gains by fewer bytes
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
+HEADER_ALLOWANCE = 1.05  # for what a transport adds to the weights
 
 
 def choose(mixing: Mixing, node_of: Sequence[int], weights: int, asynchronous: bool = False) -> tuple[str, Mixing]:
@@ -43,12 +49,18 @@ def choose(mixing: Mixing, node_of: Sequence[int], weights: int, asynchronous: b
     return Matching.name, mixing
 
 
-def suggest(algorithm: Algorithm, setting: str) -> None:
-    """Log a hint on rank 0 if "auto" would send less between hosts than this algorithm does. Collective.
+def are_hosts_equal(node_of: Sequence[int]) -> bool:
+    """Return whether all hosts have the same number of ranks, so that each can be one learner."""
+    return len(set(Counter(node_of).values())) == 1
+
+
+def suggest(algorithm: Algorithm, setting: str, host_setting: str | None = None) -> None:
+    """Log a hint on rank 0 if a host sends more to other hosts than it would with "auto". Collective.
 
     Args:
         algorithm: It trains in a fixed group, with one rank for each learner.
         setting: How this user would ask for "auto".
+        host_setting: How this user would make each host one learner, if that suits the optimizer.
     """
     if algorithm.topology is None:
         return
@@ -56,19 +68,26 @@ def suggest(algorithm: Algorithm, setting: str) -> None:
     parameters = algorithm.parameters
     mixing = algorithm.settings.mixing
     weights = sum(p.numel() for p in parameters.parameters)
-    name, _ = choose(mixing, learners.node_of, weights, algorithm.asynchronous)
+    name, _ = choose(replace(mixing, compression="none"), learners.node_of, weights, algorithm.asynchronous)
     if name != Hierarchical.name:
         return
 
     steps = range(STEPS_OF_TRAFFIC * mixing.local_steps)
     own_bytes = fmean(algorithm.bytes_sent(step, between_nodes=True) for step in steps)
     host_bytes = sum(learners.gather_on_node(own_bytes))
-    auto_bytes = parameters.nbytes / COMPRESSION / mixing.local_steps
-    if learners.rank == 0 and auto_bytes < host_bytes:
-        _warn_once(
-            f"topology {algorithm.topology_name} sends {_megabytes(host_bytes)} from this host to others in a step, "
-            f"and {setting} would send {_megabytes(auto_bytes)}. Set ranks_per_learner=1 to hide this message"
-        )
+    better_bytes = parameters.nbytes / COMPRESSION / mixing.local_steps
+    if learners.rank != 0 or host_bytes <= HEADER_ALLOWANCE * better_bytes:
+        return
+
+    if host_setting and are_hosts_equal(learners.node_of):
+        setting = host_setting
+        better_bytes = 4 * weights / HOST_COMPRESSION / mixing.local_steps  # the codec's ratio refers to float32
+    if mixing.compression != "none":
+        setting += ", in place of your compression,"
+    _warn_once(
+        f"topology {algorithm.topology_name} sends {_megabytes(host_bytes)} from this host to others in a step, "
+        f"and {setting} would send {_megabytes(better_bytes)}. Set ranks_per_learner=1 to hide this message"
+    )
 
 
 def _megabytes(nbytes: float) -> str:

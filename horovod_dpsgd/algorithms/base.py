@@ -62,6 +62,7 @@ class Settings:
             None means that the script has not chosen, and counts as False.
         mixing: The options that were passed to `of`. The learners of an elastic job check that theirs are equal.
         slow_momentum: Whether to also spread each update over many steps (see `rescaling.slow_momentum`).
+        fp16_gradients: Whether SSGD all-reduces its gradients in float16.
     """
 
     topology: Topology | None = None
@@ -79,6 +80,12 @@ class Settings:
     rescale_updates: bool | None = False
     mixing: Mixing = field(default_factory=Mixing)
     slow_momentum: bool = False
+    fp16_gradients: bool = False
+
+    @property
+    def rounds_gradients(self) -> bool:
+        """Whether SSGD all-reduces its gradients in 16 bits."""
+        return self.fp16_gradients or bool(self.compressed)
 
     @property
     def compression_ratio(self) -> float | None:

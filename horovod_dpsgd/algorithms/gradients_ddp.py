@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, distributed, nn
 from torch.autograd.graph import get_gradient_edge
-from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook, fp16_compress_hook
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
@@ -52,6 +52,8 @@ class ByDDP(Gradients):
                 group, settings.power_sgd_rank, FIRST_COMPRESSED, random_seed=settings.seed
             )
             self._network.register_comm_hook(self._compression, powerSGD_hook)
+        elif settings.fp16_gradients:
+            self._network.register_comm_hook(group, fp16_compress_hook)
         elif settings.compressed:
             # DDP refuses this hook by its name without NCCL, although gloo adds bfloat16 too.
             self._network.register_comm_hook(group, lambda group, bucket: bf16_compress_hook(group, bucket))
@@ -77,8 +79,8 @@ class ByDDP(Gradients):
         return True
 
     def compression(self, step: int) -> float:
-        if self._compression is None and self.algorithm.settings.compressed:
-            return self.algorithm.parameters.dtype.itemsize / 2  # bfloat16
+        if self._compression is None and self.algorithm.settings.rounds_gradients:
+            return self.algorithm.parameters.dtype.itemsize / 2
         if self._compression is None or step <= FIRST_COMPRESSED:
             return 1.0
         rate, *_ = self._compression.compression_stats()

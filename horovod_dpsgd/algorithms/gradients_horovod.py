@@ -1,6 +1,7 @@
 """Average SSGD's gradients with Horovod's all-reduce, during the backward pass."""
 
 import atexit
+import logging
 import math
 import os
 import sys
@@ -19,6 +20,8 @@ from horovod_dpsgd.gossip.buckets import grouped
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import at_orderly_exit
 
+log = logging.getLogger(__name__)
+
 BUCKET_BYTES = 25 * 2**20  # the default of PyTorch's DistributedDataParallel
 
 
@@ -34,10 +37,13 @@ class ByHorovod(Gradients):
             hvd.init(comm=algorithm.learners.world)
             atexit.unregister(hvd.shutdown)  # it waits for all learners
             at_orderly_exit(hvd.shutdown)
+        if algorithm.settings.compressed and algorithm.learners.rank == 0:
+            log.warning("Horovod has no compression to bfloat16, so it sends the gradients in fp16")
         # Used only for the all-reduce, not to update. Frozen parameters are named too, as the optimizer may hold them
         self.optimizer: Any = hvd.DistributedOptimizer(
             algorithm.optimizer,
             named_parameters=algorithm.model.named_parameters(),
+            compression=hvd.Compression.fp16 if algorithm.settings.rounds_gradients else hvd.Compression.none,
             groups=buckets(algorithm.parameters.parameters),
             backward_passes_per_step=algorithm.settings.accumulate,  # Horovod reduces their sum, during the last
         )
@@ -56,6 +62,11 @@ class ByHorovod(Gradients):
         self.optimizer.synchronize()
         self.exposed_seconds = time.perf_counter() - start
         return True
+
+    def compression(self, step: int) -> float:
+        if self.algorithm.settings.rounds_gradients:
+            return self.algorithm.parameters.dtype.itemsize / 2
+        return 1.0
 
     def _send_unused(self) -> None:
         """All-reduce zeros for each parameter that got no gradient on this learner in this step.

@@ -101,7 +101,7 @@ class SSGD(Adaptable):
         return averaged([], [self.model], self.learners)  # all learners have the weights w_a already
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
-        """Return the bytes of a ring all-reduce of the gradients."""
+        """Calculate the bytes of a ring all-reduce. Between two hosts, Open MPI sends only about half as many."""
         nbytes = round(self.parameters.nbytes / self.gradients.compression(step))
         return self.learners.ring_all_reduce_bytes(nbytes, between_nodes)
 

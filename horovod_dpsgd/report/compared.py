@@ -117,6 +117,8 @@ class Comparison:
         """The fewest keys that tell the conditions apart, chosen one by one. Task and model come first, and the rate
         last, since it often follows from the batch."""
         candidates = [key for key in self.differing if key not in METHOD and key not in UNCOMPARED]
+        if "learners" in candidates and len({run.ranks for run in self.runs}) == 1:
+            candidates.remove("learners")  # how the same ranks form learners belongs to the method
         chosen: list[str] = []
         for key in sorted(candidates, key=lambda key: (key not in FIRST, key == "lr")):
             if self._apart([*chosen, key]) > self._apart(chosen):

@@ -137,7 +137,7 @@ COLUMNS = (
         lambda run: 1e3 * run.number("exposed_communication_seconds_median"),
         partial(_number, digits=2),
     ),
-    Column("sent per step and learner", lambda run: run.number("bytes_sent_per_step"), _bytes),
+    Column("sent per step and rank, calculated", lambda run: run.number("bytes_sent_per_step"), _bytes),
     Column("samples per second", lambda run: run.number("samples_per_second"), _number),
 )
 DISTANCE = Column("consensus distance", lambda run: run.number("consensus_distance"), _number)

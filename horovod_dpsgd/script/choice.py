@@ -11,10 +11,12 @@ from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.gradients import AfterBackward
 from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.rescaling.optimizers import would_gain
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
+from horovod_dpsgd.pytorch.combined import members_of
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes, rdma
@@ -63,11 +65,21 @@ def advise_on_traffic(algorithm: Algorithm, may_suggest_auto: bool) -> None:
     if not isinstance(algorithm, Decentralized) or algorithm.learners.nodes == 1:
         return
     if may_suggest_auto and algorithm.replica.size == 1:
-        auto_topology.suggest(algorithm, 'topology="auto"')
+        auto_topology.suggest(algorithm, 'topology="auto"', _options_for_host_learners(algorithm))
     if all(algorithm.learners.gather(rdma.active_cards(), "the start of the exchange")):
         network = algorithm.find_network()
         if network and network.warning and algorithm.learners.rank == 0:
             log.warning(network.warning)
+
+
+def _options_for_host_learners(algorithm: Decentralized) -> str | None:
+    """Return the arguments that make each host one learner, or None unless the optimizer is similar to Adam."""
+    if not any(map(would_gain, members_of(algorithm.replica.script_optimizer))):
+        return None
+    options = f'ranks_per_learner="host", compression={auto_topology.HOST_COMPRESSION:g}'
+    if isinstance(algorithm.topology.graph, topology.Matching):
+        return options
+    return f'topology="matching", {options}'
 
 
 def make_algorithm(replica: Replica, learners: Learners, settings: Settings, name: str) -> Adaptable:

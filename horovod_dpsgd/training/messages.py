@@ -75,6 +75,12 @@ def _remarks_on_traffic(recipe: Recipe, network: NetworkInUse | None) -> list[st
             f"topology auto has chosen hierarchical with compression={recipe.compression:g}: the learners of a host "
             f"average all weights, and hosts exchange 1/{recipe.compression:g} of them in a step"
         )
+    if "ranks_per_learner" in recipe.auto_keys:
+        compression = str(recipe.compression).removesuffix(".0")
+        lines.append(
+            f"topology auto has chosen ranks_per_learner={recipe.ranks_per_learner} with compression={compression}: "
+            "a learner's ranks average their gradients on their host, and learners exchange compressed weights"
+        )
     if network:
         lines.append(f"the network between hosts is {network.description}")
     if network and network.warning:
@@ -178,6 +184,8 @@ def _remedy_for_partners(state: RunState) -> str:
 def _remedies_for_a_slow_link(recipe: Recipe, local_size: int) -> list[str]:
     if recipe.topology == Hierarchical.name and recipe.compression != "none":
         return [f"--topology hierarchical with a compression above {recipe.compression:g} on a slow link"]
+    if "ranks_per_learner" in recipe.auto_keys and not isinstance(recipe.compression, str):
+        return [f"a compression above {recipe.compression:g} on a slow link"]
     if recipe.compression != "none":
         return []
     if local_size > 1 and topology_choice.allows_hierarchical(recipe) and not is_elastic():

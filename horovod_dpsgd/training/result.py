@@ -22,7 +22,7 @@ STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
 MEASUREMENTS = (
     "heldout_by_learner", "consensus_distance", "samples_per_second", "step_seconds_median", "step_seconds_by_learner",
     "steps_by_learner", "exposed_communication_seconds_median", "staleness", "skipped_averages", "bytes_sent_per_step",
-    "bytes_sent_between_nodes_per_step", "time_split", "peak_gpu_memory_bytes",
+    "bytes_sent_between_nodes_per_step", "bytes_sent_method", "time_split", "peak_gpu_memory_bytes",
 )  # fmt: skip
 
 
@@ -81,13 +81,14 @@ def epochs_of(samples: int, recipe: Recipe, task: Task) -> float:
     return samples / (recipe.steps_per_epoch(task.samples) * recipe.batch_size)
 
 
+def counted(number: int, noun: str) -> str:
+    """Return "1 rank" or "2 ranks"."""
+    return f"1 {noun}" if number == 1 else f"{number} {noun}s"
+
+
 def what_was_trained(result: dict[str, Any]) -> str:
     """Return the samples, learners and ranks of a result, and who was missing for how long."""
-    learners = result["learners"]
-    ranks = result["ranks_per_learner"]
-    learner_noun = "learner" if learners == 1 else "learners"
-    rank_noun = "rank" if ranks == 1 else "ranks"
-    who = f"{learners} {learner_noun} of {ranks} {rank_noun}"
+    who = f"{counted(result['learners'], 'learner')} of {counted(result['ranks_per_learner'], 'rank')}"
     parts = [f"{result['samples']:,} samples ({result['epochs']:.3g} epochs) by {who}"]
     for absence in result["missing"]:
         how = f"on {absence['host']} was missing" if absence["host"] else "never came, and was missing"
@@ -121,6 +122,9 @@ def measurements_of(
         "skipped_averages": _skipped_averages(algorithm),
         "bytes_sent_per_step": _bytes_sent(algorithm, recipe.local_steps, between_nodes=False),
         "bytes_sent_between_nodes_per_step": _bytes_sent(algorithm, recipe.local_steps, between_nodes=True),
+        "bytes_sent_method": "calculated from message sizes"
+        if algorithm.topology
+        else "calculated for a ring all-reduce",
         "machine": "; ".join(dict.fromkeys(learners.gather(machine.in_words()))),
     }
 

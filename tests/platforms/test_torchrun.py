@@ -65,6 +65,21 @@ def test_the_training_programs_give_the_same_without_mpi(torchrun, mpirun, tmp_p
     assert losses[0] == losses[1]
 
 
+def test_in_the_training_programs_horovod_and_ddp_round_gradients_to_fp16(mpirun, torchrun, tmp_path):
+    def train(launch, name, compression):
+        options = ("--algo", "ssgd", "--synthetic", "--max-steps", 10, "--set", f"compression={compression}")
+        launch(2, REPOSITORY / "benchmarks/cv/train.py", *options, "--output", tmp_path / name)
+        return json.loads((tmp_path / name / "result.json").read_text())
+
+    exact = train(mpirun, "exact", "none")
+    for backend, launch in {"horovod": mpirun, "ddp": torchrun}.items():
+        rounded = train(launch, backend, "fp16")
+        assert rounded["gradient_backend"] == backend
+        assert 0 < abs(rounded["heldout"]["loss"] - exact["heldout"]["loss"]) < 1e-3
+        assert rounded["bytes_sent_per_step"] == exact["bytes_sent_per_step"] / 2
+        assert rounded["bytes_sent_method"] == "calculated for a ring all-reduce"
+
+
 @pytest.mark.slow
 def test_ddp_with_compressed_gradients_learns_and_sends_less(torchrun, tmp_path):
     found = []

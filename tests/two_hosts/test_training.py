@@ -31,7 +31,7 @@ def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, opt
     assert (ended["steps"], ended["diverged"]) == (30, False)
     if options == ["dpsgd"]:
         output = done.stdout + done.stderr
-        assert "4 learners on 2 node(s), device cpu, topology matching by shared memory and one-sided MPI, 30" in output
+        assert "4 learners on 2 hosts, device cpu, topology matching by shared memory and one-sided MPI, 30" in output
         assert not re.search("UCX|MPI_ERR|osc_", output), output
         assert output.count("the network between hosts is TCP on eth0") == 1
         assert "would send" not in output, "the model is small"
@@ -52,6 +52,36 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
     assert len(sent) == 2 and all(0.95 < models <= 1.05 for models in sent), sent
     hints = re.findall(r'matching sends ([\d.]+) MB from this host .* topology="auto" would send 1.0 MB', done.stderr)
     assert len(hints) == 1 and float(hints[0]) == pytest.approx(4.0 * 4 * 4 / 7, rel=0.15), "4 of 7 partners are away"
+    assert (
+        done.stderr.count('ranks_per_learner="host", compression=16, in place of your compression, would send 0.3 MB')
+        == 1
+    )
+
+
+def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded_python, tmp_path):
+    def train(name, steps, *options, each=2):
+        recipe = "--recipe mnist-default --synthetic --batch-size 16 --lr 0.001 --set model_options.hidden=[1400]"
+        recipe += " --set optimizer=adamw --set rescale_updates=true --set eval_own=false"
+        words = [*recipe.split(), "--max-steps", str(steps), "--output", str(tmp_path / name), *options]
+        done = run_on_host1(
+            ["mpirun", "-np", str(2 * each), *mpirun_hosts(each), loaded_python, TRAIN, *words], timeout=HUNG
+        )
+        assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+        return done.stdout + done.stderr, json.loads((tmp_path / name / "result.json").read_text())
+
+    output, whole = train("whole", 12)
+    assert "2 learners of 2 ranks on 2 hosts, " in output
+    assert "topology auto has chosen ranks_per_learner=2 with compression=16" in output
+    weights = 784 * 1400 + 1400 + 1400 * 10 + 10
+    assert 2 * whole["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 16, rel=0.01)
+
+    train("parts", 5)
+    _, parts = train("parts", 12, "--resume")
+    assert parts["heldout"] == whole["heldout"]
+    assert parts["consensus_distance"] == whole["consensus_distance"] > 0
+
+    _, shrunk = train("parts", 14, "--resume", "--resume-average", each=1)
+    assert (shrunk["learners"], shrunk["ranks_per_learner"], shrunk["steps"]) == (2, 1, 14)
 
 
 @pytest.mark.slow  # gossip/test_one_sided.py compares them on one host

@@ -52,7 +52,9 @@ def make_algorithm(recipe: Recipe, samples: int, model: torch.nn.Module, learner
         return DPSGD(*arguments, Replicated(*arguments[:3], ranks))
     algorithm = algorithms.find(recipe.algo)(*arguments)
     if recipe.ranks_per_learner is None and topology_choice.allows_hierarchical(recipe):
-        auto_topology.suggest(algorithm, "a new run with --topology auto")
+        setting = "a new run with --topology auto"
+        host_setting = setting if topology_choice.allows_host_learners(recipe) else None
+        auto_topology.suggest(algorithm, setting, host_setting)
     return algorithm
 
 
@@ -77,6 +79,7 @@ def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int
         power_sgd_rank=recipe.power_sgd_rank,
         rescale_updates=recipe.rescale_updates,
         slow_momentum=recipe.slow_momentum,
+        fp16_gradients=recipe.compression == "fp16",
     )
 
 

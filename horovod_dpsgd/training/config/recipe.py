@@ -18,7 +18,7 @@ from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.diagnostics import intervals
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.formats import FORMAT
-from horovod_dpsgd.mixing import Compression, Mixing, refusal
+from horovod_dpsgd.mixing import Mixing, refusal
 from horovod_dpsgd.topology import AUTO, TOPOLOGIES, Matching
 from horovod_dpsgd.training.config import recipe_yaml
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
@@ -32,7 +32,7 @@ WATCHING = {
 # May change on resuming
 FREE = LENGTHS | WATCHING | {
     "format", "data_dir", "accumulate", "auto_accumulate", "auto_topology", "fast_kernels", "stall_timeout",
-    "slow_learner", "jitter",
+    "slow_learner", "jitter", "auto_keys",
 }  # fmt: skip
 FREE_OPTIONS = {"data_options": "workers", "model_options": "activation_checkpointing"}
 LARGE_RANK_BATCH = 128  # from here on, rounding to a multiple of 8 changes a batch by at most 3 %
@@ -88,13 +88,14 @@ class Recipe(BaseModel):
     algo: str = "dpsgd"
     topology: str = "matching"  # "auto" becomes "matching" with auto_topology
     auto_topology: bool = False  # the run chooses its topology when it starts: see `topology_choice`
+    auto_keys: list[str] = []  # the other keys that it has chosen
     power_sgd_rank: int = Field(0, ge=0)  # SSGD under torchrun: PyTorch's PowerSGD sends gradients of this rank
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
     mix_moments: bool = False  # DPSGD: average momentum, or Adam's moments, like the weights
     ranks_per_learner: int | Literal["host"] | None = None  # DPSGD: these average their gradients; null: 1, with a hint
 
     # The ways of averaging, which `Mixing` describes and checks
-    compression: Compression = Mixing.compression
+    compression: Literal["none", "bfloat16", "fp16", "auto"] | float = Mixing.compression  # fp16: only for SSGD
     local_steps: int = Mixing.local_steps
     mixing_strength: float = 1.0
     mixing_strength_end: float | None = Field(None, gt=0, le=1)  # the final value of a linear schedule
@@ -265,6 +266,8 @@ class Recipe(BaseModel):
 
     @property
     def mixing(self) -> Mixing:
+        if self.compression == "fp16":  # it applies to gradients
+            return Mixing.among(vars(self) | {"compression": "none"})
         return Mixing.among(vars(self))
 
     @property
@@ -277,8 +280,15 @@ class Recipe(BaseModel):
         used = self.mixing.used()
         if self.mixing_strength_end is not None:
             used.append("mixing_strength")
-        if "power_sgd_rank" in takes and self.compression == "bfloat16" and not self.power_sgd_rank:
-            used.remove("compression")  # DDP's other communication hook
+        may_round_gradients = "power_sgd_rank" in takes and not self.power_sgd_rank
+        if may_round_gradients and self.compression == "bfloat16":
+            used.remove("compression")
+        elif may_round_gradients and "compression" in used:
+            raise ValueError(
+                f"this compression is for algo {taking('compression')}: {self.algo} takes fp16 or bfloat16"
+            )
+        elif self.compression == "fp16" and not may_round_gradients:
+            raise ValueError("compression fp16 is for algo ssgd without power_sgd_rank: to round weights, use bfloat16")
         for key in (key for key in used if key not in takes):
             raise ValueError(f"{key} is for algo {taking(key)}")
         asynchronous = ALGORITHMS[self.algo].asynchronous
@@ -306,10 +316,8 @@ class Recipe(BaseModel):
 
     def check_launcher(self, uses_mpi: bool = True) -> None:
         """Raise RecipeError if the algorithm's options need another launcher."""
-        algorithm = ALGORITHMS[self.algo]
-        if "power_sgd_rank" in algorithm.takes and uses_mpi and (self.power_sgd_rank or self.compression != "none"):
-            key = "power_sgd_rank" if self.power_sgd_rank else "compression"
-            raise RecipeError(f"{key} is an option of PyTorch's SSGD: start the learners with torchrun")
+        if self.power_sgd_rank and uses_mpi:
+            raise RecipeError("power_sgd_rank is an option of PyTorch's SSGD: start the learners with torchrun")
 
     def fit_batch(self, ranks: int, samples: float = math.inf) -> None:
         """Make the batch divisible among the ranks and their micro-batches, where the recipe allows that.

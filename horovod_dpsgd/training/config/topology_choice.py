@@ -1,54 +1,102 @@
 """Settle `topology: auto` when a run starts. A resumed run keeps that choice, and a new run makes its own.
 
-A stored recipe has the chosen `topology` and `compression`, and `auto_topology` says that the run has chosen them.
+A stored recipe has the chosen values. `auto_topology` says that the run has chosen its `topology`, and `auto_keys`
+lists the other keys that it has set, which tells them from the user's own.
 """
 
-from collections.abc import Sequence
+import math
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from pydantic import ValidationError
 from torch import nn
 
 from horovod_dpsgd.algorithms import auto_topology
-from horovod_dpsgd.topology import AUTO, Hierarchical
+from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
+
+UNSET: dict[str, Any] = {"compression": "none", "ranks_per_learner": None}  # "auto" may replace these values
 
 
 def settle(recipe: Recipe, model: nn.Module, node_of: Sequence[int]) -> None:
     """Write the choice for a new run of a fixed group into its recipe, which has `matching` until then."""
-    if not recipe.auto_topology:
+    if not recipe.auto_topology or recipe.auto_keys:
         return
     weights = sum(p.numel() for p in model.parameters() if p.requires_grad)
-    name, mixing = auto_topology.choose(recipe.mixing, node_of, weights)
-    if name == Hierarchical.name and allows_hierarchical(recipe):
-        recipe.topology = name
-        recipe.compression = mixing.compression
+    choice = _choose(recipe, node_of, weights)
+    recipe.auto_keys = [key for key in UNSET if key in choice]
+    for key, value in choice.items():
+        setattr(recipe, key, value)
+
+
+def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, Any]:
+    """Return the keys that "auto" changes. It never changes the user's own `compression` or `ranks_per_learner`."""
+    name, _ = auto_topology.choose(replace(recipe.mixing, compression="none"), node_of, weights)
+    if name == Matching.name or not allows_hierarchical(recipe):
+        return {}
+    ranks_per_host = max(Counter(node_of).values())
+
+    if allows_host_learners(recipe) and auto_topology.are_hosts_equal(node_of):
+        # A number, and not "host": the learners then stay the same if the run resumes on other hosts
+        choice: dict[str, Any] = {"ranks_per_learner": ranks_per_host}
+        if recipe.compression == "none":
+            choice["compression"] = auto_topology.HOST_COMPRESSION
+        return choice
+
+    if recipe.compression == "none":
+        return {"topology": Hierarchical.name, "compression": auto_topology.COMPRESSION}
+    # In random pairs every rank sends a message, so a mild compression would make a host send more than none does
+    if not isinstance(recipe.compression, str) and recipe.compression / ranks_per_host < auto_topology.COMPRESSION:
+        return {"topology": Hierarchical.name}
+    return {}
+
+
+def allows_host_learners(recipe: Recipe) -> bool:
+    """Return whether "auto" may make each host one learner. SGD would lose its stability with so few learners."""
+    if recipe.optimizer == "sgd" or recipe.ranks_per_learner is not None:
+        return False
+    return _is_valid_with(recipe, topology=Matching.name, ranks_per_learner="host")
 
 
 def allows_hierarchical(recipe: Recipe) -> bool:
     """Return whether the recipe's other keys work with the compressed topology `hierarchical`."""
-    keys = recipe.model_dump() | {"topology": Hierarchical.name, "compression": auto_topology.COMPRESSION}
+    return _is_valid_with(recipe, topology=Hierarchical.name, compression=auto_topology.COMPRESSION)
+
+
+def _is_valid_with(recipe: Recipe, **changes: Any) -> bool:
     try:
-        Recipe.model_validate(keys, context=ELSEWHERE)
+        Recipe.model_validate(recipe.model_dump() | changes, context=ELSEWHERE)
     except ValidationError:
         return False
     return True
 
 
-def undone(keys: dict[str, Any]) -> dict[str, Any]:
+def fit_to_hosts(recipe: Recipe, node_of: Sequence[int]) -> None:
+    """If a run resumes on smaller hosts, split the learners that "auto" has formed, so that none spans two hosts."""
+    if "ranks_per_learner" in recipe.auto_keys and isinstance(recipe.ranks_per_learner, int):
+        recipe.ranks_per_learner = math.gcd(recipe.ranks_per_learner, *Counter(node_of).values())
+
+
+def undone(keys: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys that turn an earlier run's choice back into "auto". There are none if it has made no choice."""
-    if not keys.get("auto_topology"):
+    chosen = keys.get("auto_keys", [])
+    if not keys.get("auto_topology") or not isinstance(chosen, list):  # `Recipe` refuses anything but a list
         return {}
-    if keys.get("topology") == Hierarchical.name:
-        return {"topology": AUTO, "auto_topology": False, "compression": "none"}
-    return {"topology": AUTO, "auto_topology": False}
+    unset = {key: value for key, value in UNSET.items() if key in chosen}
+    if keys.get("compression") not in (auto_topology.COMPRESSION, auto_topology.HOST_COMPRESSION):
+        unset.pop("compression", None)  # the user has edited the file
+    return {"topology": AUTO, "auto_topology": False, "auto_keys": [], **unset}
 
 
-def kept(keys: dict[str, Any], stored: Recipe) -> dict[str, Any]:
+def kept(keys: Mapping[str, Any], stored: Recipe) -> dict[str, Any]:
     """Return the keys that "auto" stands for in a resumed run: those that the run has. Else there are none."""
     if keys.get("topology") != AUTO:
         return {}
-    choice: dict[str, Any] = {"topology": stored.topology, "auto_topology": stored.auto_topology}
-    if stored.topology == Hierarchical.name and keys.get("compression", "none") == "none":
-        choice["compression"] = stored.compression
+    choice = {key: getattr(stored, key) for key in ("topology", "auto_topology", "auto_keys")}
+    for key, unset in UNSET.items():
+        is_implied = key in stored.auto_keys or stored.topology == Hierarchical.name
+        if is_implied and keys.get(key, unset) == unset:
+            choice[key] = getattr(stored, key)
     return choice

@@ -17,10 +17,10 @@ from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training.config import topology_choice
-from horovod_dpsgd.training.config.from_recipe import make_algorithm
+from horovod_dpsgd.training.config.from_recipe import make_algorithm, members
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval, StepBatches
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together, own_are_averaged
-from horovod_dpsgd.training.result import measurements_of, staleness
+from horovod_dpsgd.training.result import counted, measurements_of, staleness
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage import checkpoint, frozen_base, model_folder, upgrade
 from horovod_dpsgd.training.storage.run_log import RESULT
@@ -183,8 +183,13 @@ class FixedCoordinator(Coordinator):
         return self.learners.rank == 0
 
     def describe_job(self) -> str:
-        size = self.learners.size
-        return f"{size} learners on {self.learners.nodes} node(s)" if size > 1 else "1 learner"
+        if self.learners.size == 1:
+            return "1 learner"
+        ranks_by_learner = members(self.recipe, self.learners.node_of)
+        who = counted(len(ranks_by_learner), "learner")
+        if len(ranks_by_learner[0]) > 1:
+            who += f" of {len(ranks_by_learner[0])} ranks"
+        return f"{who} on {counted(self.learners.nodes, 'host')}"
 
     def how_to_stop(self) -> str:
         if not (is_launched() and self.learners.group.uses_mpi):

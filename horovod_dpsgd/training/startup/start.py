@@ -15,7 +15,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.config import job_recipe
+from horovod_dpsgd.training.config import job_recipe, topology_choice
 from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
@@ -43,6 +43,7 @@ def prepare(
     job = leader.options.job if leader else ""
     if not leader:
         check_consistency(learners, recipe)
+        topology_choice.fit_to_hosts(recipe, learners.node_of)
         members(recipe, learners.node_of)  # which raises before a folder is made
 
     folder, marker = ranks.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume), job))

@@ -1,6 +1,7 @@
 """Try a training step and an evaluation on one rank's GPU, without communication, to find out whether the run fits."""
 
 import gc
+from collections.abc import Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import cast
@@ -11,6 +12,7 @@ from torch import nn
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
 from horovod_dpsgd.topology import Hierarchical
+from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import scored_batches
 from horovod_dpsgd.training.startup import batch_norm, seeded
@@ -19,13 +21,19 @@ from horovod_dpsgd.training.task import Task
 MARGIN = 0.1  # of the memory that a pass needs for a moment, for NCCL's buffers, fragmentation and longer samples
 
 
-def least_accumulate(recipe: Recipe, task: Task, ranks: int) -> int:
-    """Return the least `accumulate` that the recipe allows and that fits. If there is none, raise what PyTorch does."""
+def least_accumulate(recipe: Recipe, task: Task, ranks: int, node_of: Sequence[int] = ()) -> int:
+    """Return the least `accumulate` that the recipe allows and that fits. If there is none, raise what PyTorch does.
+
+    Args:
+        node_of: The host of each rank, if the run has yet to choose its topology.
+    """
     model = seeded.make_model(recipe, task.make_model).to("cuda")
     if recipe.freeze_batch_norm:
         batch_norm.freeze(model)
     network = cast(nn.Module, torch.compile(model)) if recipe.compile else model
-    copies = _copies_of_weights(recipe, ranks)
+    settled = recipe.model_copy()
+    topology_choice.settle(settled, model, node_of)
+    copies = _copies_of_weights(settled, ranks)
     samples = recipe.batch_size // ranks
     _reserved = [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
     batch = task.largest_batch(samples)

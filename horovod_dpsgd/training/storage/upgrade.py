@@ -58,6 +58,7 @@ def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
         13: _recipe_to_13,
         14: _recipe_to_14,
         15: _recipe_to_15,
+        16: _recipe_to_16,
     }
     return _apply(steps, {"format": unnumbered} | keys, path)
 
@@ -88,6 +89,12 @@ def _recipe_to_14(keys: Keys) -> Keys:
 
 def _recipe_to_15(keys: Keys) -> Keys:
     return _with_legacy(keys, "ungrouped_batches", "frozen_embeddings", "unbalanced_experts", "unseeded_task")
+
+
+def _recipe_to_16(keys: Keys) -> Keys:
+    if keys.get("auto_topology") and keys.get("topology") == "hierarchical":
+        return {"auto_keys": ["compression"]} | keys
+    return keys
 
 
 def _with_legacy(keys: Keys, *names: str) -> Keys:
@@ -135,7 +142,11 @@ def _with_upgraded_recipe(step: Callable[[Keys], Keys], state: Keys) -> Keys:
 
 def result(keys: Keys, path: Path) -> Keys:
     """Upgrade a `result.json` or `interrupted.json`."""
-    steps = {10: _adding(ranks_per_learner=1, missing=[]), 13: _adding(time_split=None, peak_gpu_memory_bytes=None)}
+    steps = {
+        10: _adding(ranks_per_learner=1, missing=[]),
+        13: _adding(time_split=None, peak_gpu_memory_bytes=None),
+        16: _adding(bytes_sent_method=None),
+    }
     return _apply(steps, keys, path) | {"config": recipe(keys["config"], path, is_stored=True)}
 
 

@@ -222,10 +222,14 @@ def test_a_run_is_resumed_for_longer_unless_its_rates_would_have_been_others(fol
     assert "max_steps 50, now 60" in error_line(recipes.check_resumable, cosine, longer)
 
 
-@pytest.mark.parametrize("hook", [{"power_sgd_rank": 1}, {"compression": "bfloat16"}])
-def test_compressed_gradients_want_learners_of_torchrun(hook):
-    pytest.importorskip("horovod")
-    recipe = Recipe(**BASE, algo="ssgd", **hook)
+@pytest.mark.parametrize("keys", [{"algo": "dpsgd"}, {"algo": "adpsgd"}, {"algo": "ssgd", "power_sgd_rank": 1}])
+def test_only_whole_gradients_are_rounded_to_fp16(keys):
+    with pytest.raises(ValueError, match="compression fp16 is for algo ssgd"):
+        Recipe(**BASE, compression="fp16", **keys)
+
+
+def test_power_sgd_needs_torchrun():
+    recipe = Recipe(**BASE, algo="ssgd", power_sgd_rank=1)
     recipe.check_launcher(uses_mpi=False)
     with pytest.raises(RecipeError, match="torchrun"):
         recipe.check_launcher(uses_mpi=True)

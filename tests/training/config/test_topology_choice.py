@@ -2,12 +2,17 @@
 
 import pytest
 import torch
+import yaml
 from conftest import REPOSITORY
 
 from horovod_dpsgd.training.config import command_recipe, topology_choice
 
 LARGE = torch.nn.Linear(1000, 1000, device="meta")
 TWO_HOSTS = (0, 0, 1, 1)
+SGD = "--set optimizer=sgd"
+PAIRS = ("matching", "none", None)
+QUARTERS = ("hierarchical", 4, None)
+HOSTS = ("matching", 16, 2)
 
 
 def read(words, program="cv"):
@@ -21,7 +26,7 @@ def started(words, node_of=TWO_HOSTS, program="cv"):
 
 
 def choice(recipe):
-    return recipe.topology, recipe.compression
+    return recipe.topology, recipe.compression, recipe.ranks_per_learner
 
 
 def test_only_the_recipes_for_ones_own_data_choose():
@@ -34,24 +39,36 @@ def test_only_the_recipes_for_ones_own_data_choose():
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
-        ("", ("hierarchical", 4)),
-        ("--set ranks_per_learner=1", ("hierarchical", 4)),
-        ("--topology matching", ("matching", "none")),
-        ("--set compression=64", ("matching", 64)),
-        ("--set ranks_per_learner=host", ("matching", "none")),
-        ("--set mix_moments=true", ("matching", "none")),
-        ("--algo adpsgd", ("matching", "none")),
-        ("--algo ssgd", ("matching", "none")),
+        ("", HOSTS),
+        ("--set ranks_per_learner=1", ("hierarchical", 4, 1)),
+        ("--set optimizer=lamb", HOSTS),
+        ("--set slow_momentum=true", HOSTS),
+        ("--diagnostics", QUARTERS),
+        (SGD, QUARTERS),
+        (f"{SGD} --set compression=6", ("hierarchical", 6, None)),
+        (f"{SGD} --set compression=64", ("matching", 64, None)),
+        ("--set compression=bfloat16", ("matching", "bfloat16", 2)),
+        ("--set outer_lr=0.7 --set mix_after_update=true", PAIRS),
+        ("--topology matching", PAIRS),
+        ("--set compression=64", ("matching", 64, 2)),
+        ("--set ranks_per_learner=host", ("matching", "none", "host")),
+        ("--set mix_moments=true", PAIRS),
+        ("--algo adpsgd", PAIRS),
+        ("--algo ssgd", PAIRS),
     ],
 )
 def test_other_options_may_rule_the_choice_out(options, expected):
     assert choice(started(f"--recipe fine-tune-resnet {options}")) == expected
 
 
+def test_unequal_hosts_keep_a_learner_on_each_rank():
+    assert choice(started("--recipe fine-tune-resnet", (0, 0, 0, 1, 1))) == QUARTERS
+
+
 def test_frozen_weights_do_not_count():
     recipe = read("--recipe fine-tune-resnet")
     topology_choice.settle(recipe, torch.nn.Linear(1000, 1000, device="meta").requires_grad_(False), TWO_HOSTS)
-    assert choice(recipe) == ("matching", "none")
+    assert choice(recipe) == PAIRS
 
 
 @pytest.mark.parametrize("again", ["", "--recipe fine-tune-resnet", "--topology auto"])
@@ -64,19 +81,44 @@ def test_a_resume_keeps_what_the_run_has(tmp_path, options, node_of, again):
     assert choice(read(f"{again} --output {tmp_path} --resume")) == choice(stored)
 
 
-def test_an_elastic_job_resumes_a_choice_for_a_fixed_group_with_matching(tmp_path, monkeypatch):
-    (tmp_path / "config.yaml").write_text(started("--recipe fine-tune-resnet").text())
+@pytest.mark.parametrize(("sizes", "ranks"), [((4, 4), 4), ((8,), 4), ((2, 2, 2, 2), 2), ((4, 3), 1)])
+def test_no_learner_of_a_resumed_run_spans_two_hosts(sizes, ranks):
+    recipe = started("--recipe fine-tune-resnet", (0, 1) * 4)
+    topology_choice.fit_to_hosts(recipe, [host for host, size in enumerate(sizes) for _ in range(size)])
+    assert recipe.ranks_per_learner == ranks
+
+
+def test_a_run_of_format_15_resumes_with_its_own_choice_but_does_not_pass_it_on(tmp_path):
+    keys = read("--recipe fine-tune-resnet").model_dump(mode="json", exclude={"auto_keys"})
+    (tmp_path / "config.yaml").write_text(
+        yaml.dump(keys | {"format": 15, "topology": "hierarchical", "compression": 4})
+    )
+    assert choice(read(f"--recipe fine-tune-resnet --output {tmp_path} --resume")) == QUARTERS
+    assert choice(started(f"--recipe {tmp_path}/config.yaml")) == HOSTS
+
+
+@pytest.mark.parametrize(("options", "compression"), [("--set compression=16", 16), ("", 64)])
+def test_a_new_run_keeps_a_compression_that_the_user_has_given_or_edited(tmp_path, options, compression):
+    stored = started(f"--recipe fine-tune-resnet {options}")
+    stored.compression = float(compression)
+    (tmp_path / "config.yaml").write_text(stored.text())
+    assert choice(started(f"--recipe {tmp_path}/config.yaml", (0, 0))) == ("matching", compression, None)
+
+
+@pytest.mark.parametrize("options", ["", SGD])
+def test_an_elastic_job_resumes_a_choice_for_a_fixed_group_with_matching(tmp_path, monkeypatch, options):
+    (tmp_path / "config.yaml").write_text(started(f"--recipe fine-tune-resnet {options}").text())
     monkeypatch.setattr(command_recipe, "is_elastic", lambda: True)
-    assert choice(read(f"--output {tmp_path} --resume")) == ("matching", "none")
+    assert choice(read(f"--output {tmp_path} --resume")) == PAIRS
 
 
 @pytest.mark.parametrize(
     ("options", "node_of", "expected"),
     [
-        ("", TWO_HOSTS, ("hierarchical", 4)),
-        ("", (0, 0), ("matching", "none")),
-        ("--algo ssgd", TWO_HOSTS, ("matching", "none")),
-        ("--topology ring", TWO_HOSTS, ("ring", "none")),
+        ("", TWO_HOSTS, HOSTS),
+        ("", (0, 0), PAIRS),
+        ("--algo ssgd", TWO_HOSTS, PAIRS),
+        ("--topology ring", TWO_HOSTS, ("ring", "none", None)),
     ],
 )
 def test_a_new_run_with_a_stored_recipe_chooses_again(tmp_path, options, node_of, expected):
