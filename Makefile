@@ -69,14 +69,18 @@ env:
 
 # One seed of results/first-comparison, and a part of results/comparison that needs no torchft
 MNIST = $(IN_VENV) horovodrun -np 8 python benchmarks/cv/train.py --recipe mnist-deep --seed 2
+MNIST_RUNS = $(addprefix runs/demo/,ssgd dpsgd ssgd-clipped dpsgd-clipped)
 demo: env
-	rm -rf runs/demo/runs.jsonl runs/demo/ssgd runs/demo/dpsgd
+	rm -rf runs/demo/runs.jsonl $(MNIST_RUNS)
 	$(MNIST) --algo ssgd --output runs/demo/ssgd
 	$(MNIST) --algo dpsgd --output runs/demo/dpsgd
-	$(IN_VENV) horovod-dpsgd report runs/demo/ssgd runs/demo/dpsgd
-	@echo "This is one seed, and rounding can change it. results/first-comparison has 30"
+	$(MNIST) --algo ssgd --set clip_norm=1 --output runs/demo/ssgd-clipped
+	$(MNIST) --algo dpsgd --set clip_norm=1 --output runs/demo/dpsgd-clipped
+	$(IN_VENV) horovod-dpsgd report $(MNIST_RUNS)
 	$(IN_VENV) python -m benchmarks.measurements.comparison demo --output runs/demo
 	@echo "The figure is runs/demo/comparison.png"
+	@echo "The runs on MNIST had one seed, and rounding can change them. results/first-comparison has more seeds:"
+	@echo "DPSGD fails less often than SSGD, but gradient clipping (clip_norm=1) is the better cure."
 
 # A small transformer's loss over the learning rate. The text is Python's standard library: no download.
 demo-rates: env
