@@ -35,8 +35,12 @@ class Llama:
 
     def loss(self, weights: Tensor, tokens: Tensor) -> Tensor:
         """Return the mean loss of n learners on their tokens [n, sequences, length + 1]."""
-        hidden, head = self._hidden_and_head(weights, tokens[:, :, :-1])
-        return F.cross_entropy((hidden @ head.mT).flatten(0, 1), tokens[:, :, 1:].flatten())
+        return F.cross_entropy(self.logits(weights, tokens[:, :, :-1]).flatten(0, 1), tokens[:, :, 1:].flatten())
+
+    def logits(self, weights: Tensor, inputs: Tensor) -> Tensor:
+        """Return the logits [n, sequences x length, vocabulary] of n learners' inputs [n, sequences, length]."""
+        hidden, head = self._hidden_and_head(weights, inputs)
+        return hidden @ head.mT
 
     def gradients(self, weights: Tensor, tokens: Tensor) -> Tensor:
         """Return the gradient [n, numel] of each learner's own loss. This is faster than differentiating `loss`."""
