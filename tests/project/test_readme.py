@@ -24,13 +24,14 @@ model = torch.nn.Linear(1, 1)
 
 
 @pytest.mark.mpi
-def test_the_diff_saves_the_mean_of_learners_that_differ(torchrun, tmp_path):
+@pytest.mark.parametrize(("ranks_per_learner", "do_ranks_differ"), [('"host"', False), ("1", True)])
+def test_the_diff_saves_the_mean_of_the_learners(torchrun, tmp_path, ranks_per_learner, do_ranks_differ):
     (diff,) = re.findall(r"```diff\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)
     changed = "\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-"))
-    (tmp_path / "train.py").write_text(BEFORE_THE_DIFF + changed)
+    (tmp_path / "train.py").write_text(BEFORE_THE_DIFF + changed.replace('"host"', ranks_per_learner))
     torchrun(2, tmp_path / "train.py", tmp_path)
     first, second, saved = (torch.load(tmp_path / f"{name}.pt")["weight"] for name in ("rank-0", "rank-1", "model"))
-    assert first != second
+    assert bool(first != second) == do_ranks_differ
     torch.testing.assert_close(saved, (first + second) / 2)
 
 
