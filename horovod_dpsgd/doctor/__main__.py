@@ -23,6 +23,7 @@ from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, OTHER_TRANSPORT, WORLD_
 from horovod_dpsgd.doctor.probes import HEAD_START, TIME_LIMIT, attempt
 from horovod_dpsgd.doctor.training import check_training
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.gossip.transports.network_trial import rdma_obstacles
 from horovod_dpsgd.job.connecting import connect, describe, has_idle_slowdown
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups.mpi import MPIGroup
@@ -127,7 +128,10 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     from mpi4py import MPI
 
     library = MPI.Get_library_version()
-    has_rdma = all(learners.gather(rdma.active_cards()))
+    cards = dict(zip(learners.hosts, learners.gather(rdma.active_cards()), strict=True))
+    has_rdma = all(cards.values())
+    if learners.nodes > 1 and any(cards.values()):
+        report.add(findings.judge_rdma(cards, rdma_obstacles(learners)))
     levels = {MPI.THREAD_SINGLE: "single", MPI.THREAD_FUNNELED: "funneled", MPI.THREAD_SERIALIZED: "serialized"}
     level = levels.get(MPI.Query_thread(), "multiple")
     use_threads(learners)

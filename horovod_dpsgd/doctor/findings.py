@@ -7,12 +7,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
 
+from horovod_dpsgd.job.groups import openmpi
+
 MESSAGE_BYTES = 4 * 2**20  # the size of the message that shows whether messages progress
 # Titles of findings
 WORLD_WINDOW = "AD-PSGD window"
 OTHER_TRANSPORT = "other transport"
 # Open MPI's parameters. osc/rdma is far faster than osc/ucx (open-mpi/ompi#10573), but in version 4 only UCX works
-OVER_TCP = {"pml": "ob1", "osc": "^ucx"}
+OVER_TCP = openmpi.TCP_ONLY
 OVER_RDMA = {"btl": "^uct"}  # as UCX's manual asks. Open MPI chooses the pml for the card by itself
 OVER_TCP_BEFORE_5 = {"osc": "sm,ucx", "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
 
@@ -126,9 +128,6 @@ def judge_library(library: str, nodes: int, multiple: bool, osc: str | None, rdm
     """
     family, numbers, version = _numbered(library)
     name = f"{family} {version}{f' with osc={osc}' if osc else ''}".strip()
-    if family == "Open MPI" and osc and ("sm" in osc.lstrip("^").split(",")) == osc.startswith("^"):
-        detail = "cannot make a window in node-shared memory (MPI_ERR_INTERN): keep the sm component enabled"
-        return Finding("FAIL", "MPI library", f"{name} {detail}")
     if cannot_make_world_window(library, nodes, multiple, osc, rdma):
         detail = f"{name} cannot make a window over TCP with MPI_THREAD_MULTIPLE (MPI_ERR_WIN, or an abort in btl/ofi)"
         return Finding("warn", "MPI library", f"{detail}: for --algo adpsgd use Open MPI 5, MPICH, or the flags below")
@@ -153,6 +152,24 @@ def cannot_make_world_window(library: str, nodes: int, multiple: bool, osc: str 
 def _numbered(library: str) -> tuple[str, tuple[int, ...], str]:
     family, version = parse_library(library)
     return family, tuple(int(number) for number in version.split(".") if number), version
+
+
+def judge_rdma(cards: Mapping[str, Sequence[str]], obstacles: str) -> Finding:
+    """Judge a job in which some host has an RDMA card.
+
+    Args:
+        cards: The active cards, by host.
+        obstacles: What may keep a host from using its card, or "".
+    """
+    problems = []
+    without = [host for host in cards if not cards[host]]
+    if without:
+        problems.append(f"no active card on {', '.join(without)}, so use the flags below")
+    if obstacles:
+        problems.append(obstacles)
+    if problems:
+        return Finding("warn", "RDMA", "; ".join(problems))
+    return Finding("ok", "RDMA", "every host has an active card, and may lock enough memory")
 
 
 def judge_counter(taken: Sequence[Sequence[int]], seconds: float) -> Finding:
@@ -231,6 +248,7 @@ def flags(library: str, hosts: Sequence[str], cores: int, env: Collection[str], 
         if rdma:
             parameters = OVER_RDMA
             hints.append("Mellanox cards: --mca pml ucx insists on UCX, and -x UCX_NET_DEVICES=mlx5_0:1 picks a port.")
+            hints.append(f"If the cards do not connect the hosts: {openmpi.TCP_ADVICE}.")
         else:
             parameters = OVER_TCP if numbers >= (5,) else OVER_TCP_BEFORE_5
             hints.append("Hosts on several networks: add --mca btl_tcp_if_include NETWORK/BITS.")

@@ -8,6 +8,7 @@ import sys
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import hardware, shutdown
 from horovod_dpsgd.job.elastic import learners as elastic
+from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.groups.find import TORCHRUN, find
 from horovod_dpsgd.job.learners import Learners, describe
 from horovod_dpsgd.job.shutdown import abort
@@ -84,3 +85,4 @@ def _end(learners: Learners) -> None:
             learners.barrier("the end of the script")
         except RuntimeError as error:  # Python would only print it, and the job would hang
             abort(str(error))
+        mpi.empty_mailboxes(learners.world)

@@ -52,8 +52,6 @@ def test_library_string_is_understood(text: str, family: str, version: str) -> N
     [
         (OPEN_MPI_5, 2, True, None, False, "ok"),
         (OPEN_MPI_5, 2, True, "^ucx", False, "ok"),
-        (OPEN_MPI_5, 2, True, "ucx", False, "FAIL"),  # no component for node-shared memory
-        (OPEN_MPI_5, 1, True, "^sm", False, "FAIL"),
         (OPEN_MPI_418, 1, True, None, False, "ok"),
         (OPEN_MPI_418, 2, True, None, False, "warn"),  # DPSGD works, AD-PSGD does not
         (OPEN_MPI_418, 2, True, None, True, "ok"),  # UCX over InfiniBand
@@ -216,11 +214,13 @@ def test_flags_on_one_host() -> None:
 
 def test_flags_on_two_hosts_over_tcp() -> None:
     mpirun, horovodrun, srun, *hints = findings.flags(OPEN_MPI_5, HOSTS, 2, ["PATH"], False, True).splitlines()[2:]
-    mca = "--mca pml ob1 --mca osc ^ucx"
+    mca = "--mca pml ob1 --mca osc ^ucx --mca btl ^openib,uct,ofi"
     where = "-np 4 -H host1:2,host2:2"
     assert mpirun == f"  mpirun {where} --bind-to none --map-by slot --allow-run-as-root {mca} -x PATH python TRAIN.py"
     assert horovodrun == f'  horovodrun {where} --mpi-args="{mca}" python TRAIN.py'
-    assert srun.startswith("  OMPI_MCA_pml=ob1 OMPI_MCA_osc=^ucx srun --mpi=pmix -N 2 -n 4 ")
+    assert srun.startswith(
+        "  OMPI_MCA_pml=ob1 OMPI_MCA_osc=^ucx OMPI_MCA_btl=^openib,uct,ofi srun --mpi=pmix -N 2 -n 4 "
+    )
     assert any("btl_tcp_if_include" in line for line in hints)
 
 
@@ -230,6 +230,13 @@ def test_flags_with_rdma_leave_the_pml_to_the_library_and_turn_uct_off() -> None
     assert horovodrun.endswith('--mpi-args="--mca btl ^uct" python TRAIN.py')
     assert srun.startswith("  OMPI_MCA_btl=^uct srun")
     assert any("UCX_NET_DEVICES" in line for line in hints)
+
+
+def test_rdma_needs_a_usable_card_on_every_host() -> None:
+    cards = {"host1": ["mlx5_0"], "host2": ["mlx5_1"]}
+    assert findings.judge_rdma(cards, "").level == "ok"
+    assert findings.judge_rdma(cards, "a low limit") == findings.Finding("warn", "RDMA", "a low limit")
+    assert "no active card on host2," in findings.judge_rdma(cards | {"host2": []}, "").detail
 
 
 def test_flags_for_open_mpi_4_talk_ucx_into_tcp() -> None:
@@ -374,17 +381,17 @@ def test_an_argument_that_is_not_understood_is_one_line(mpirun) -> None:
 
 @pytest.mark.mpi
 def test_a_window_that_mpi_refuses_is_a_finding(mpirun) -> None:
-    """Open MPI runs without its component for shared memory. The check that would notice this earlier is replaced."""
+    """Open MPI runs without its component for shared memory, and starts before the library can add that."""
     program = (
+        "from mpi4py import MPI\n"
         "import sys; from horovod_dpsgd.doctor import __main__ as command\n"
-        "command.findings.judge_library = lambda *_: command.Finding('ok', 'MPI library', '')\n"
         "sys.exit(command.main())"
     )
     if is_mpich():
         pytest.skip("MPICH has no component that could be left out")
     done = mpirun(2, "-c", program, status=None, env={"OMPI_MCA_osc": "^sm"})
     found = printed_findings(done.stdout)
-    assert done.returncode == 1 and found["window"][0] == "FAIL" and "MPI_ERR" in found["window"][1]
+    assert done.returncode == 1 and found["window"][0] == "FAIL" and "leaves out sm" in found["window"][1]
     assert "Flags to use on this cluster" in done.stdout
     assert "Traceback" not in done.stderr
 

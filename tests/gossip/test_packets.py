@@ -49,7 +49,7 @@ def job(monkeypatch):
     monkeypatch.setattr(packets, "MAX_SLOTS", 5)
     windows = []
     world = SimpleNamespace(windows=windows)
-    ranks = [SimpleNamespace(rank=rank, size=4, world=world, gather=lambda own, _: [own]) for rank in range(4)]
+    ranks = [SimpleNamespace(rank=rank, size=4, nodes=1, world=world, gather=lambda own, _: [own]) for rank in range(4)]
     return [Packets(learners, CAPACITY) for learners in ranks], windows
 
 

@@ -44,3 +44,13 @@ def test_a_large_fragment_holds_a_piece_of_a_put(monkeypatch):
 def test_the_users_variables_are_kept(monkeypatch):
     own = {"OMPI_MCA_btl_tcp_latency_eth1": "101", "OMPI_MCA_btl_tcp_max_send_size": "65536"}
     assert configured(monkeypatch, {"eth0": 1000, "eth1": 10_000}, own) == own
+
+
+@pytest.mark.parametrize(
+    ("chosen", "used"),
+    [("ucx", "sm,ucx"), ("ucx,sm", "ucx,sm"), ("^ucx", "^ucx"), ("^sm,rdma", "^rdma"), ("^sm", ""), ("", "")],
+)
+def test_every_choice_of_osc_keeps_shared_windows(monkeypatch, chosen, used):
+    monkeypatch.setenv("OMPI_MCA_osc", chosen)
+    openmpi.allow_shared_windows()
+    assert os.environ[openmpi.PREFIX + "osc"] == used

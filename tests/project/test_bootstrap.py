@@ -2,15 +2,21 @@
 
 import importlib.util
 import os
+import re
 import shutil
 import sys
 from pathlib import Path
-from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from conftest import REPOSITORY
 
+from horovod_dpsgd.job.groups import openmpi
+
 NCCL = {"HOROVOD_GPU_OPERATIONS": "NCCL"}
+# RDMA cards: the driver, and the state of the port
+MELLANOX = ("mlx5_core", "4: ACTIVE")
+NO_LINK = ("mlx5_core", "1: DOWN")
 
 
 @pytest.fixture
@@ -181,7 +187,6 @@ def test_a_failed_build_gives_its_reason_and_is_repeated_only_on_request(make, c
     assert capsys.readouterr().out.count("the build for GPUs failed: CMake Error: No NCCL") == 2
 
 
-@pytest.mark.skipif(shutil.which("ompi_info") is None, reason="the setting is Open MPI's")
 @pytest.mark.parametrize(
     ("variables", "mpi_args", "file", "is_chosen"),
     [
@@ -193,35 +198,64 @@ def test_a_failed_build_gives_its_reason_and_is_repeated_only_on_request(make, c
         ({}, None, "pml = ucx", True),
     ],
 )
-def test_horovodrun_asks_for_ob1_unless_a_pml_is_chosen(horovodrun_command, variables, mpi_args, file, is_chosen):
-    command = horovodrun_command(variables, mpi_args, file)
-    assert ("-mca pml ob1" in command) != is_chosen and "-mca btl ^openib,uct" in command
+def test_horovodrun_asks_for_ob1_unless_a_pml_is_chosen(horovodrun, variables, mpi_args, file, is_chosen):
+    components = horovodrun([NO_LINK], variables, mpi_args, file)
+    assert (components.get("pml") == "ob1") != is_chosen
+    assert components["btl"] == "^openib,uct"
 
 
-@pytest.mark.skipif(shutil.which("ompi_info") is None, reason="the setting is Open MPI's")
-@pytest.mark.parametrize(("state", "asks_for_ob1"), [("4: ACTIVE", False), ("1: DOWN", True)])
-def test_horovodrun_leaves_an_rdma_card_and_a_chosen_btl_to_open_mpi(horovodrun_command, state, asks_for_ob1):
-    command = horovodrun_command({}, None, "btl = ^uct", port_state=state)
-    assert ("-mca pml ob1" in command) == asks_for_ob1 and "-mca btl" not in command
+def test_horovodrun_leaves_equal_cards_and_a_chosen_btl_to_open_mpi(horovodrun, capsys):
+    assert horovodrun([MELLANOX, MELLANOX], file="btl = ^uct") == {}
+    assert horovodrun([NO_LINK, NO_LINK], file="btl = ^uct") == {"pml": "ob1"}
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize(("card", "named"), [(NO_LINK, "no active card"), (("bnxt_en", "4: ACTIVE"), "bnxt_en")])
+def test_horovodrun_takes_tcp_if_the_hosts_cards_differ(horovodrun, capsys, card, named):
+    assert horovodrun([MELLANOX, card]) == openmpi.TCP_ONLY
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "host1: mlx5_core" in line and f"host2: {named}" in line
+
+
+def test_horovodruns_tcp_option_overrides_the_sites_choice(horovodrun):
+    assert horovodrun([MELLANOX], {"OMPI_MCA_pml": "ucx"}, file="osc = ucx", tcp=True) == openmpi.TCP_ONLY
 
 
 @pytest.fixture
-def horovodrun_command(tmp_path, monkeypatch):
-    """A function that returns the command with which horovodrun would start mpirun."""
+def horovodrun(tmp_path, monkeypatch):
+    """A function that returns the components that horovodrun would give to hosts with these cards, by framework."""
+    if shutil.which("ompi_info") is None:
+        pytest.skip("the settings are Open MPI's")
     runner = pytest.importorskip("horovod.runner.mpi_run")
     from horovod.runner.common.util.settings import Settings
 
-    def command(variables, mpi_args, file, port_state="1: DOWN"):
-        (tmp_path / "params.conf").write_text(f"{file}\n")
-        (tmp_path / "state").write_text(port_state)
-        monkeypatch.setenv("OMPI_MCA_mca_base_param_files", str(tmp_path / "params.conf"))
-        monkeypatch.delenv("OMPI_MCA_pml", raising=False)
-        monkeypatch.delenv("OMPI_MCA_btl", raising=False)
-        monkeypatch.setattr(runner, "is_open_mpi", lambda _env: True)
-        monkeypatch.setattr(runner, "glob", SimpleNamespace(glob=lambda _pattern: [tmp_path / "state"]))
-        commands = []
-        monkeypatch.setattr(os, "execve", lambda _shell, words, _env: commands.append(words[-1]))
-        runner.mpi_run(Settings(num_proc=1, hosts="localhost:1", extra_mpi_args=mpi_args), None, variables, ["true"])
-        return commands[0]
+    def in_folder_of_host(command, host, *_, **__):
+        return f"cd {tmp_path / host} && echo Welcome && sh -c {command}"
 
-    return command
+    monkeypatch.setattr(runner.remote, "get_remote_command", in_folder_of_host)
+    monkeypatch.setattr(runner.network, "filter_local_addresses", list)
+    monkeypatch.setattr(runner, "_RDMA_PROBE", runner._RDMA_PROBE.replace("/sys/class/infiniband", "."))
+    monkeypatch.setattr(runner, "is_open_mpi", lambda _env: True)
+    monkeypatch.setenv("OMPI_MCA_mca_base_param_files", str(tmp_path / "params.conf"))
+    for framework in openmpi.TCP_ONLY:
+        monkeypatch.delenv(f"OMPI_MCA_{framework}", raising=False)
+
+    def components(cards, variables=(), mpi_args=None, file="", tcp=False):
+        (tmp_path / "params.conf").write_text(f"{file}\n")
+        slots = []
+        for number, (driver, state) in enumerate(cards, 1):
+            card = tmp_path / f"host{number}/card"
+            shutil.rmtree(card, ignore_errors=True)
+            (card / "ports/1").mkdir(parents=True)
+            (card / "ports/1/state").write_text(state)
+            (card / "device" / driver).mkdir(parents=True)
+            (card / "device/driver").symlink_to(driver)
+            slots.append(f"host{number}:1")
+        settings = Settings(num_proc=1, hosts=",".join(slots), extra_mpi_args=mpi_args, tcp_flag=tcp)
+        with mock.patch.object(os, "execve") as execve:
+            runner.mpi_run(settings, None, dict(variables), ["true"])
+        _, words, env = execve.call_args.args
+        exported = re.findall(r"-x OMPI_MCA_(\w+) ", words[-1])
+        return {framework: env[f"OMPI_MCA_{framework}"] for framework in exported}
+
+    return components

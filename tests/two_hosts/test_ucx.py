@@ -113,3 +113,44 @@ def test_a_script_is_warned_if_an_rdma_card_is_idle(loaded_python, tmp_path):
         (tmp_path / "infiniband" / card / "ports/1/state").write_text(state)
     output = under_ucx("ob1", ONE_NETWORK, loaded_python, "-c", IDLE_CARD, tmp_path)
     assert output.count("weights cross between hosts by TCP, and do not use RDMA on mlx5_1: ") == 1
+
+
+def test_all_ranks_send_messages_if_one_host_refuses_a_window(loaded_python):
+    """The job also chooses the osc as many job scripts do, and keeps its shared memory."""
+    output = under_ucx("ucx", ONE_NETWORK, "--mca", "osc", "ucx", loaded_python, HERE / "refused_windows.py")
+    (line,) = [line for line in output.splitlines() if "weights are sent as messages" in line]
+    assert "MPI refuses a window on host2" in line and "ulimit -l" in line
+
+
+# Each rank's gradient is its rank. One message is never read
+TRAINS = """
+import torch
+import horovod_dpsgd as dpsgd
+job = dpsgd.init()
+model = torch.nn.ParameterList([torch.zeros(1)])
+optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model)
+job.group.mailbox().send("unread", 0)
+for _ in range(4):
+    optimizer.zero_grad()
+    (job.rank * model[0]).backward()
+    optimizer.step()
+with optimizer.averaged():
+    assert model[0].item() == -6
+"""
+NO_CARD_ON_HOST2 = """
+import os, socket
+if socket.gethostname() == "host2":
+    os.environ["OMPI_MCA_opal_common_ucx_tls"] = "rc_verbs"
+"""
+
+
+def test_all_ranks_send_messages_if_only_one_host_has_ucx(loaded_python):
+    output = under_ucx("ob1", ONE_NETWORK, loaded_python, "-c", NO_CARD_ON_HOST2 + TRAINS)
+    assert output.count("as messages, because Open MPI gives windows to UCX on host1, but not on host2") == 1
+
+
+def test_a_script_that_has_started_mpi_without_sm_sends_messages_and_ends_quietly(loaded_python):
+    script = "from mpi4py import MPI" + TRAINS
+    output = under_ucx("ucx", ONE_NETWORK, "--mca", "osc", "ucx", loaded_python, "-c", script)
+    assert output.count("leaves out sm: set OMPI_MCA_osc=sm,ucx") == 1
+    assert "was not matched" not in output

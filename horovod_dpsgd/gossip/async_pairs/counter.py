@@ -4,6 +4,7 @@ from typing import Any
 
 import numpy as np
 
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.gossip.transports import mpi_window
 from horovod_dpsgd.job.learners import Learners
 
@@ -19,7 +20,10 @@ class SharedCounter:
         from mpi4py import MPI
 
         self._learners = learners
-        self._acquired = mpi_window.acquire(learners, 8 if learners.rank == 0 else 0, "counter")
+        try:
+            self._acquired = mpi_window.acquire(learners, 8 if learners.rank == 0 else 0, "counter")
+        except mpi_window.NoWindow as reason:
+            raise MachineError(f"asynchronous learners cannot share their counter, because {reason}") from None
         self._window = self._acquired.handle
         self._window.Lock(0, MPI.LOCK_SHARED, MPI.MODE_NOCHECK)  # it excludes nobody
         if learners.rank == 0:

@@ -4,25 +4,39 @@ With a Mellanox card, Open MPI gives such windows to UCX, whatever `pml` is chos
 closes its connections after its barrier, and waits for answers from ranks that no longer give any. So a UCX window is
 never freed, not even by `MPI_Finalize`. It is kept for the next request, so that memory and connections do not grow
 when optimizers come and go.
+
+Each rank of Open MPI chooses the component for a window by itself, and UCX locks the window's memory. If ranks choose
+differently, or one cannot lock that much, the others wait in `MPI_Win_create` forever. So each rank first rehearses
+with a window of its own, and they create the common one only if their outcomes agree.
 """
 
 from __future__ import annotations
 
+import math
 import mmap
 import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal, NamedTuple, cast
 
 import numpy as np
 import torch
 
-from horovod_dpsgd.job.groups import mpi
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.groups import mpi, openmpi
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import rdma
 
 if TYPE_CHECKING:
     from mpi4py import MPI
 
 Purpose = Literal["packets", "inboxes", "pinned inboxes", "counter"]
+WHAT = "the creation of a window"
+
+
+class NoWindow(MachineError):
+    """Says why this job has no window that suits it. It is raised on all ranks."""
 
 
 class _Use(NamedTuple):
@@ -67,12 +81,12 @@ def acquire(learners: Learners, nbytes: int, purpose: Purpose) -> MPIWindow:
     No rank may access another's memory before all have returned.
 
     Raises:
-        MPI.Exception: If MPI cannot create a window.
+        NoWindow: If MPI cannot create it on every rank.
     """
     use = _Use(purpose, learners.rank, learners.size)
     idle = sorted((window for window in _idle if window.use == use), key=lambda window: len(window.memory))
     large_enough = {window.name for window in idle if len(window.memory) >= nbytes}
-    everyone = learners.gather((large_enough, uuid.uuid4().hex), "the creation of a window")
+    everyone = learners.gather((large_enough, uuid.uuid4().hex), WHAT)
     for window in idle:
         if all(window.name in names for names, _ in everyone):
             _idle.remove(window)
@@ -82,25 +96,68 @@ def acquire(learners: Learners, nbytes: int, purpose: Purpose) -> MPIWindow:
     if idle and not large_enough:
         # Windows that a growing model has outgrown then add up to less than the newest one
         nbytes = max(nbytes, 2 * len(idle[-1].memory))
-    handle, memory = _create(learners.world, nbytes, purpose)
+    handle, memory = _create(learners, nbytes, purpose)
     _, name = everyone[0]
     return MPIWindow(handle, memory, name, use)
 
 
-def _create(world: MPI.Intracomm, nbytes: int, purpose: Purpose) -> tuple[MPI.Win, np.ndarray]:
+def _create(learners: Learners, nbytes: int, purpose: Purpose) -> tuple[MPI.Win, np.ndarray]:
     from mpi4py import MPI
 
-    if purpose == "counter":  # on one node, atomic operations on MPI's own memory need no help from their target
-        handle = MPI.Win.Allocate(nbytes, comm=world)
-        memory = np.frombuffer(cast(memoryview, handle.tomemory()), np.uint8)
-        memory[:] = 0
-        return handle, memory
-    # Not Win.Allocate, for which Open MPI takes room in /dev/shm, and which cannot pin memory for a GPU
     if purpose == "pinned inboxes":
         memory = torch.zeros(nbytes, dtype=torch.uint8, device="cpu", pin_memory=True).numpy()
     else:  # pages that are never written take no memory
         memory = np.frombuffer(mmap.mmap(-1, max(1, nbytes), mmap.MAP_PRIVATE), np.uint8)
-    return MPI.Win.Create(memory, comm=world), memory
+    # Open MPI 4 may refuse a window of one rank where that of all would work
+    if learners.nodes > 1 and learners.group.name.startswith("Open MPI") and MPI.get_vendor()[1] >= (5,):
+        _rehearse(learners, memory)
+
+    with _refused_together(learners):
+        if purpose == "counter":  # on one node, atomic operations on MPI's own memory need no help from their target
+            handle = MPI.Win.Allocate(nbytes, comm=learners.world)
+            memory = np.frombuffer(cast(memoryview, handle.tomemory()), np.uint8)
+            memory[:] = 0
+        else:  # not Win.Allocate, for which Open MPI takes room in /dev/shm, and which cannot pin memory for a GPU
+            handle = MPI.Win.Create(memory, comm=learners.world)
+    return handle, memory
+
+
+def _rehearse(learners: Learners, memory: np.ndarray) -> None:
+    """Raise NoWindow unless every rank can make a window of its memory, with the same component. Collective."""
+    with _refused_together(learners):
+        component = _component_for(memory)
+    uses_ucx = learners.gather(component == "ucx", WHAT)
+    if any(uses_ucx) and not all(uses_ucx):
+        with_ucx = learners.hosts[uses_ucx.index(True)]
+        without = learners.hosts[uses_ucx.index(False)]
+        raise NoWindow(f"Open MPI gives windows to UCX on {with_ucx}, but not on {without}; {openmpi.TCP_ADVICE}")
+
+
+def _component_for(memory: np.ndarray) -> str:
+    """Create and free a window of this rank alone, and return its component. It has no connections to hang on."""
+    from mpi4py import MPI
+
+    handle = MPI.Win.Create(memory, comm=MPI.COMM_SELF)
+    component = component_of(handle)
+    handle.Free()
+    return component
+
+
+@contextmanager
+def _refused_together(learners: Learners) -> Iterator[None]:
+    """Raise NoWindow on all ranks if MPI reports an error inside the block on any of them. Collective."""
+    from mpi4py import MPI
+
+    own_refusal = ""
+    try:
+        yield
+    except MPI.Exception as error:
+        own_refusal = f"MPI refuses a window on {learners.hosts[learners.rank]} ({error})"
+        if rdma.active_cards() and rdma.lockable_bytes() < math.inf:
+            own_refusal += f", where {rdma.memory_limit_advice()}"
+    for refusal in learners.gather(own_refusal, WHAT):
+        if refusal:
+            raise NoWindow(refusal)
 
 
 def component_of(handle: MPI.Win) -> str:

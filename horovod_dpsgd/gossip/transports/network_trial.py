@@ -11,6 +11,7 @@ import torch
 
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
 from horovod_dpsgd.gossip.transports.messages import GlooMessages, MPIMessages
+from horovod_dpsgd.gossip.transports.mpi_window import NoWindow
 from horovod_dpsgd.gossip.transports.one_sided import OneSidedMessages, trial_partners
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
@@ -21,8 +22,8 @@ LEAST_SHARE = 0.1  # of the message, for an interface to be named. Others have o
 WHAT = "the trial of the network"
 
 OPEN_MPI_ADVICE = (
-    "leave Open MPI's pml and osc unset, or pass --mca pml ucx --mca osc ucx --mca btl ^uct, and check that UCX_TLS "
-    "and UCX_NET_DEVICES allow the card"
+    "leave Open MPI's pml and osc unset, or pass --mca pml ucx --mca osc sm,ucx --mca btl ^uct, and check that "
+    "UCX_TLS and UCX_NET_DEVICES allow the card"
 )
 OTHER_MPI_ADVICE = "use an MPI that was built for the card, and check that UCX_TLS and FI_PROVIDER allow it"
 GLOO_ADVICE = "gloo has only TCP, so start the job with mpirun, or use topology matching on GPUs, which NCCL carries"
@@ -40,9 +41,15 @@ class NetworkInUse(NamedTuple):
     warning: str
 
 
-def find(learners: Learners, messages: MPIMessages | GlooMessages) -> NetworkInUse:
-    """Return the network that messages of this kind take between the first two nodes. Collective."""
-    interfaces = _tcp_interfaces(learners, isinstance(messages, OneSidedMessages))
+def find(learners: Learners, messages: MPIMessages | GlooMessages) -> NetworkInUse | None:
+    """Return the network that messages of this kind take between the first two nodes. Collective.
+
+    Returns None if MPI refuses the trial's window, as when the exchange has locked all the memory that a rank may.
+    """
+    try:
+        interfaces = _tcp_interfaces(learners, isinstance(messages, OneSidedMessages))
+    except NoWindow:
+        return None
     cards_by_rank = learners.gather(rdma.active_cards(), WHAT)
     cards = ", ".join(cards_by_rank[0]) if all(cards_by_rank) else ""
 
@@ -55,8 +62,9 @@ def find(learners: Learners, messages: MPIMessages | GlooMessages) -> NetworkInU
         description += f", through Open MPI's {' and '.join(components)}"
 
     warning = ""
+    advice = _advice(learners)
     if interfaces and cards:
-        warning = f"weights cross between hosts by TCP, and do not use RDMA on {cards}: {_advice(learners)}"
+        warning = f"weights cross between hosts by TCP, and do not use RDMA on {cards}: {advice}"
     found: NetworkInUse = learners.broadcast(NetworkInUse(description, warning))
     return found
 
@@ -91,9 +99,19 @@ def _open_mpi_components(learners: Learners, messages: MPIMessages | GlooMessage
     return components
 
 
+def rdma_obstacles(learners: Learners) -> str:
+    """Describe the first host that has an RDMA card but may be unable to use it, or return "". Collective."""
+    own = rdma.obstacles() if rdma.active_cards() else []
+    for host, obstacles in zip(learners.hosts, learners.gather(own, WHAT), strict=True):
+        if obstacles:
+            return f"on {host}, {', and '.join(obstacles)}"
+    return ""
+
+
 def _advice(learners: Learners) -> str:
+    """Return how to put idle cards to use. Collective."""
     if not learners.group.uses_mpi:
         return GLOO_ADVICE
-    if learners.group.name.startswith("Open MPI"):
-        return OPEN_MPI_ADVICE
-    return OTHER_MPI_ADVICE
+    settings = OPEN_MPI_ADVICE if learners.group.name.startswith("Open MPI") else OTHER_MPI_ADVICE
+    obstacles = rdma_obstacles(learners)
+    return f"{obstacles}; after that, {settings}" if obstacles else settings

@@ -18,7 +18,6 @@ import re
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from itertools import chain
 
 import numpy as np
 import torch
@@ -27,6 +26,7 @@ from torch import Tensor
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
 from horovod_dpsgd.gossip.transports.messages import MOVING, Job, MPIMessages
+from horovod_dpsgd.gossip.transports.mpi_window import NoWindow
 from horovod_dpsgd.gossip.transports.packets import Packets, largest_payload
 from horovod_dpsgd.gossip.transports.put_window import PutWindow
 from horovod_dpsgd.job.groups import openmpi
@@ -52,10 +52,6 @@ TOLERATED_SLOWDOWN = 1.25  # of Put against messages
 TIMING_NOISE = 2e-3  # seconds: waiting learners sleep for up to half of that
 
 
-class _UseMessages(Exception):
-    """Says why one-sided MPI does not suit this job."""
-
-
 class OneSidedMessages(MPIMessages):
     """Swaps weights with other learners by MPI_Put. Create it with `connect`. Closing it is collective.
 
@@ -69,6 +65,9 @@ class OneSidedMessages(MPIMessages):
     Attributes:
         inboxes: `swap` receives only into these tensors, or parts of them.
         component: The `osc` component of Open MPI that carries the Puts, or "".
+
+    Raises:
+        NoWindow: On all learners, if MPI provides no usable window.
     """
 
     name = "one-sided MPI"
@@ -77,14 +76,17 @@ class OneSidedMessages(MPIMessages):
         super().__init__(learners)
         stride = math.ceil(max(1, like.nbytes) / CACHE_LINE) * CACHE_LINE
         self._inbox_window: PutWindow | None = None
-        if largest <= largest_payload(learners.size):
-            self._packets = Packets(learners, largest)
-            self._windows = [self._packets.window]
-        else:
-            self._packets = Packets(learners, CACHE_LINE)
-            self._inbox_window = PutWindow(learners, count * stride, "pinned inboxes" if is_pinned else "inboxes")
-            self._windows = [self._packets.window, self._inbox_window]
-        self._check_windows(learners)
+        self._windows: list[PutWindow] = []
+        fits_a_packet = largest <= largest_payload(learners.size)
+        try:
+            self._packets = Packets(learners, largest if fits_a_packet else CACHE_LINE)
+            self._windows.append(self._packets.window)
+            if not fits_a_packet:
+                self._inbox_window = PutWindow(learners, count * stride, "pinned inboxes" if is_pinned else "inboxes")
+                self._windows.append(self._inbox_window)
+        except NoWindow:
+            self.close()
+            raise
         self.component = self._packets.window.component
 
         if self._inbox_window:
@@ -93,14 +95,6 @@ class OneSidedMessages(MPIMessages):
             memory = torch.empty(count * stride, dtype=torch.uint8, device="cpu", pin_memory=is_pinned)
         starts = range(0, count * stride, stride)
         self.inboxes = [memory[start : start + like.nbytes].view(like.dtype) for start in starts]
-
-    def _check_windows(self, learners: Learners) -> None:
-        """Return when all learners have their windows. Raises _UseMessages, on all, if MPI has refused one."""
-        own = [window.refusal for window in self._windows if window.refusal]
-        refusals = list(chain.from_iterable(learners.gather(own, "the start of the exchange")))
-        if refusals:
-            super().close()  # but not a window that only some learners have: freeing it is collective
-            raise _UseMessages(f"MPI refuses a window: {refusals[0]}")
 
     def swap(self, outgoing: Mapping[int, Tensor], incoming: Mapping[int, Tensor], tag: int) -> Job:
         """Return the job that swaps tensors of equal size with other learners.
@@ -164,7 +158,7 @@ class OneSidedMessages(MPIMessages):
     def close(self) -> None:
         for window in self._windows:
             window.free()
-        del self.inboxes  # a closed exchange may live on
+        self.inboxes = []  # a closed exchange may live on
         super().close()
 
 
@@ -214,14 +208,14 @@ def connect(learners: Learners, like: Tensor, count: int, is_pinned: bool = Fals
         if any(have_several_networks) and not have_chosen[0]:
             _compare_with_messages(learners, min(max(sizes), TRIAL_BYTES))
         return OneSidedMessages(learners, like, count, max(sizes), is_pinned)
-    except _UseMessages as reason:
+    except NoWindow as reason:
         if learners.rank == 0:
             _warn_once(f"weights are sent as messages, because {reason}")
         return None
 
 
 def _compare_with_messages(learners: Learners, nbytes: int) -> None:
-    """Time both transports. Raises _UseMessages, on all learners, if Put is too slow."""
+    """Time both transports. Raises NoWindow, on all learners, if Put is too slow."""
     message = torch.zeros(nbytes, dtype=torch.uint8, device="cpu")
     puts = OneSidedMessages(learners, message, 1, nbytes)
     if puts.component == "ucx":  # which chooses and combines networks by itself
@@ -229,7 +223,7 @@ def _compare_with_messages(learners: Learners, nbytes: int) -> None:
         return
     by_puts, by_messages = _swap_seconds(learners, [puts, MPIMessages(learners)], message, puts.inboxes[0])
     if by_puts > TOLERATED_SLOWDOWN * by_messages + TIMING_NOISE:
-        raise _UseMessages(
+        raise NoWindow(
             f"MPI_Put uses only one of the hosts' networks: {nbytes / 1e6:.2g} MB took {1e3 * by_puts:.0f} ms, "
             f"and {1e3 * by_messages:.0f} ms as messages"
         )

@@ -28,8 +28,10 @@ class PutWindow:
 
     Attributes:
         memory: This learner's bytes, which are zeros at first.
-        refusal: Why MPI provides no usable window, or "".
         component: The `osc` component of Open MPI that serves the window, or "".
+
+    Raises:
+        NoWindow: On all learners, if MPI provides no usable window.
     """
 
     def __init__(self, learners: Learners, nbytes: int, purpose: mpi_window.Purpose) -> None:
@@ -38,19 +40,16 @@ class PutWindow:
         self._learners = learners
         self._requests: dict[int, deque[MPI.Request]] = {}  # by locked rank. mpi4py keeps their buffers alive
         self._unflushed: dict[int, float] = {}  # by rank: the time of the last Put
-        self.refusal = ""
-        try:
-            self._acquired = mpi_window.acquire(learners, nbytes, purpose)
-        except MPI.Exception as error:
-            self.refusal = str(error)
-            return
+        self._acquired = mpi_window.acquire(learners, nbytes, purpose)
         self._window = self._acquired.handle
         self.memory = self._acquired.memory[:nbytes]
         self.component = mpi_window.component_of(self._window)
         self._lock(learners.rank)
         self.sync()
-        if self._window.model != MPI.WIN_UNIFIED:
-            self.refusal = "a learner cannot poll its own window"
+        # Gathering also keeps every learner from putting until all have cleared their memory
+        if not all(learners.gather(self._window.model == MPI.WIN_UNIFIED, mpi_window.WHAT)):
+            self.free()
+            raise mpi_window.NoWindow("this MPI does not let a rank poll its own window")
 
     def put(self, data: np.ndarray, rank: int, offset: int) -> Job:
         """Start to put bytes into a learner's memory. They must not be changed until `flush` has ended."""

@@ -13,6 +13,7 @@ from typing import IO, NamedTuple, cast
 
 import numpy as np
 
+from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import cgroups
 
@@ -133,7 +134,7 @@ def allocate(learners: Learners, nbytes: int) -> tuple[Memory, str]:
     The learners of such a node get private memory.
     """
     memory: Memory | None = None
-    problem = lack_of_space(learners, nbytes)
+    problem = _lack_of_windows(learners) or lack_of_space(learners, nbytes)
     if not learners.group.uses_mpi:
         memory, problem = _by_files(learners, nbytes, problem)
     elif not problem:  # else Open MPI 5.0.11 fails on one learner and leaves the others in the call; MPICH is silent
@@ -161,6 +162,15 @@ def _by_files(learners: Learners, nbytes: int, problem: str) -> tuple[Memory | N
     except OSError as error:
         problem = f"cannot open each other's memory, as in separate containers ({error})"
     return (None, "") if is_alone else (memory, problem)
+
+
+def _lack_of_windows(learners: Learners) -> str:
+    """Return why Open MPI's settings allow no shared window, or "". All ranks get the same answer. Collective."""
+    if learners.group.name.startswith("Open MPI"):
+        for reason in learners.gather(openmpi.why_no_shared_windows()):
+            if reason:
+                return f"cannot share memory, as {reason}"
+    return ""
 
 
 def lack_of_space(learners: Learners, nbytes: int) -> str:

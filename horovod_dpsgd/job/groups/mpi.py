@@ -30,7 +30,8 @@ log = logging.getLogger(__name__)
 LARGEST = 2**30
 
 _sessions: list[MPI.Session] = []
-_closed: list[MPIMailbox] = []
+_mailboxes: list[MPIMailbox] = []  # until they are freed
+_is_teardown_skipped = False
 
 
 def parts(tensor: Tensor) -> list[np.ndarray]:
@@ -48,6 +49,8 @@ class MPIMailbox(Mailbox):
     def __init__(self, messages: MPI.Intracomm) -> None:
         self._messages = messages
         self._sent: list[MPI.Request] = []
+        self.is_closed = False
+        _mailboxes.append(self)
 
     def send(self, thing: Any, rank: int) -> None:
         self._sent = [request for request in self._sent if not request.Test()]
@@ -64,7 +67,12 @@ class MPIMailbox(Mailbox):
         self._messages.Iprobe()  # a probe that finds nothing fetches the messages that have arrived, for the next one
 
     def close(self) -> None:
-        _closed.append(self)
+        self.is_closed = True
+
+    def discard_unread(self) -> None:
+        self.refresh()
+        while self.receive():
+            self.refresh()
 
 
 def _free_closed() -> None:
@@ -72,11 +80,19 @@ def _free_closed() -> None:
 
     Open MPI hands a message for a freed communicator to the next one that is made, and aborts if that has fewer ranks.
     """
-    while _closed:
-        mailbox = _closed.pop(0)
-        while mailbox.receive():
-            pass
-        mailbox._messages.Free()
+    for mailbox in list(_mailboxes):
+        if mailbox.is_closed:
+            mailbox.discard_unread()
+            mailbox._messages.Free()
+            _mailboxes.remove(mailbox)
+
+
+def empty_mailboxes(world: MPI.Intracomm) -> None:
+    """Discard all unread messages at the end of the job, or UCX would warn of each. Collective."""
+    world.Barrier()  # nobody sends any more
+    for mailbox in _mailboxes:
+        mailbox.discard_unread()
+    world.Barrier()  # a long message can only be received while its sender runs
 
 
 class MPIGroup(Group):
@@ -166,6 +182,7 @@ def everyone() -> MPIGroup:
         os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
     if processes.is_launched():
         openmpi.prefer_fast_networks()
+    openmpi.allow_shared_windows()
     installed.load_mpi()
     from mpi4py import MPI
 
@@ -214,17 +231,18 @@ def _end_session() -> None:
         _sessions[0].Finalize()
 
 
-@functools.cache
 def skip_teardown() -> bool:
     """Let Open MPI leave its windows and connections to the operating system at exit. Return whether it can.
 
     MPI_Finalize frees nothing while a session is open, so ours is never ended. But then it does not tell the launcher
     that this rank has finished either, so that is done separately.
     """
-    return bool(_sessions) and openmpi.report_to_launcher_at_exit()
+    global _is_teardown_skipped
+    if _sessions and not _is_teardown_skipped:
+        _is_teardown_skipped = openmpi.report_to_launcher_at_exit()
+    return _is_teardown_skipped
 
 
 def is_teardown_skipped() -> bool:
-    """Return whether `skip_teardown` has been called and has succeeded, without asking for it."""
-    was_called = skip_teardown.cache_info().currsize > 0
-    return was_called and skip_teardown()
+    """Return whether `skip_teardown` has been called and has succeeded."""
+    return _is_teardown_skipped

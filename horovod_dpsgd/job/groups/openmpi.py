@@ -25,6 +25,12 @@ MUCH_SLOWER = 4  # times. Messages lose at most a fifth of their bandwidth witho
 # Each fragment of a Put is acknowledged, which costs much CPU time with the default of 128 kB
 FRAGMENT_BYTES = 2**20
 HEADER_BYTES = 1024
+LONGEST_TEXT = 2048  # bytes of a variable that MPI_T returns
+
+# Components that keep both messages and windows off the RDMA cards. `horovodrun --tcp` chooses the same
+TCP_ONLY = {"pml": "ob1", "osc": "^ucx", "btl": "^openib,uct,ofi"}
+TCP_FLAGS = " ".join(f"--mca {framework} {components}" for framework, components in TCP_ONLY.items())
+TCP_ADVICE = f"for TCP, use horovodrun --tcp, or mpirun {TCP_FLAGS}"
 
 _latencies: list[int] = []  # of the interfaces that Open MPI uses, in a job of several hosts
 
@@ -37,6 +43,43 @@ def use_large_fragments() -> None:
     """
     if processes.is_launched():
         os.environ.setdefault(PREFIX + FRAGMENT_SIZE, str(FRAGMENT_BYTES + HEADER_BYTES))
+
+
+def allow_shared_windows() -> None:
+    """Add `sm` to the components for windows, if the environment leaves it out. Call it before MPI starts.
+
+    Many job scripts choose `ucx` alone. Open MPI 4 then refuses a window in a host's shared memory, and Open MPI 5 can
+    hang when it frees one. Windows between hosts never go to `sm`, so for them the user's choice holds.
+    """
+    variable = PREFIX + "osc"
+    if variable in os.environ:
+        os.environ[variable] = _with_sm(os.environ[variable])
+
+
+def _with_sm(choice: str) -> str:
+    """Return a choice of components that allows `sm`. An empty one allows all, and "^a,b" all but those two."""
+    names = choice.removeprefix("^").split(",")
+    if choice.startswith("^"):
+        excluded = ",".join(name for name in names if name != "sm")
+        return f"^{excluded}" if excluded else ""
+    if not choice or "sm" in names:
+        return choice
+    return f"sm,{choice}"
+
+
+def why_no_shared_windows() -> str:
+    """Return the cause and the remedy if MPI runs without `sm`, or else "".
+
+    That happens despite `allow_shared_windows` if the script has started MPI, or if a parameter file has the choice.
+    """
+    text = ctypes.create_string_buffer(LONGEST_TEXT)
+    with _tools() as mpi, _handle(mpi, "osc") as handle:
+        if handle:
+            mpi.MPI_T_cvar_read(handle, text)
+    choice = text.value.decode()
+    if choice == _with_sm(choice):
+        return ""
+    return f"Open MPI's osc is {choice}, which leaves out sm: set {PREFIX}osc={_with_sm(choice)}"
 
 
 def prefer_fast_networks() -> None:

@@ -18,7 +18,8 @@ from horovod_dpsgd.training.evaluation import scored_batches
 from horovod_dpsgd.training.startup import batch_norm, seeded
 from horovod_dpsgd.training.task import Task
 
-MARGIN = 0.1  # of the memory that a pass needs for a moment, for NCCL's buffers, fragmentation and longer samples
+MARGIN = 0.1  # of the memory that a pass needs for a moment, for fragmentation and longer samples
+NCCL_BYTES = 500 * 10**6  # for a communicator, which a run of several ranks may create after the trial
 
 
 def least_accumulate(recipe: Recipe, task: Task, ranks: int, node_of: Sequence[int] = ()) -> int:
@@ -39,10 +40,11 @@ def least_accumulate(recipe: Recipe, task: Task, ranks: int, node_of: Sequence[i
     batch = task.largest_batch(samples)
     evaluate(model, task, shards=1 if recipe.eval_own else ranks)
     most = samples if recipe.auto_accumulate else recipe.accumulate
+    nccl_bytes = NCCL_BYTES if ranks > 1 else 0
     for accumulate in (parts for parts in range(recipe.accumulate, most) if samples % parts == 0):
         # cuDNN and cuBLAS report a lack of memory as a plain RuntimeError. One with another cause recurs below
         with suppress(RuntimeError):
-            _step(network, task, batch, accumulate, recipe.amp, MARGIN)
+            _step(network, task, batch, accumulate, recipe.amp, MARGIN, nccl_bytes)
             return accumulate
         gc.collect()
         torch.cuda.empty_cache()
@@ -70,7 +72,9 @@ def evaluate(model: nn.Module, task: Task, shards: int) -> None:
         task.score(model.eval(), batch)
 
 
-def _step(network: nn.Module, task: Task, batch: Batch, accumulate: int, amp: bool, margin: float) -> None:
+def _step(
+    network: nn.Module, task: Task, batch: Batch, accumulate: int, amp: bool, margin: float, spare_bytes: int = 0
+) -> None:
     """Run a step once to let cuDNN choose its kernels, once to measure its memory, and once with the margin."""
     if not count_samples(batch):
         return  # the task has left out these samples, so there is nothing to try
@@ -92,5 +96,5 @@ def _step(network: nn.Module, task: Task, batch: Batch, accumulate: int, amp: bo
         torch.cuda.reset_peak_memory_stats()
         passes()
         transient = torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated()
-        _reserved = torch.empty(int(margin * transient), dtype=torch.uint8, device="cuda")
+        _reserved = torch.empty(int(margin * transient) + spare_bytes, dtype=torch.uint8, device="cuda")
         passes()
