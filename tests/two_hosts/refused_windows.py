@@ -17,11 +17,13 @@ from horovod_dpsgd.system import rdma
 LARGE = 1_100_000  # weights that need a second window
 job = dpsgd.init()
 component_for = mpi_window._component_for
+sizes_tried = []
 
 
 def within_limit(memory):
     from mpi4py import MPI
 
+    sizes_tried.append(len(memory))
     if len(memory) > rdma.lockable_bytes():
         raise MPI.Exception(MPI.ERR_WIN)
     return component_for(memory)
@@ -55,5 +57,10 @@ with limit_on_host2(2**20):
     assert network_trial.find(job, small.messages) is None  # the trial's window is larger
     small.close()
 
-with limit_on_host2(0), pytest.raises(MachineError, match="counter, because MPI refuses a window on host2"):
-    SharedCounter(job)
+# Open MPI would crash at any window that follows a refused first one
+mpi_window._status_of_first_window.cache_clear()
+sizes_tried.clear()
+for _ in range(2):
+    with limit_on_host2(0), pytest.raises(MachineError, match="counter, because MPI refuses a window on host2"):
+        SharedCounter(job)
+assert sizes_tried == [1] or job.node_of[job.rank] == 0

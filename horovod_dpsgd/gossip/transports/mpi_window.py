@@ -12,6 +12,7 @@ with a window of its own, and they create the common one only if their outcomes 
 
 from __future__ import annotations
 
+import functools
 import math
 import mmap
 import uuid
@@ -124,13 +125,30 @@ def _create(learners: Learners, nbytes: int, purpose: Purpose) -> tuple[MPI.Win,
 
 def _rehearse(learners: Learners, memory: np.ndarray) -> None:
     """Raise NoWindow unless every rank can make a window of its memory, with the same component. Collective."""
+    from mpi4py import MPI
+
     with _refused_together(learners):
+        status = _status_of_first_window()
+        if status != MPI.SUCCESS:
+            raise MPI.Exception(status)
         component = _component_for(memory)
     uses_ucx = learners.gather(component == "ucx", WHAT)
     if any(uses_ucx) and not all(uses_ucx):
         with_ucx = learners.hosts[uses_ucx.index(True)]
         without = learners.hosts[uses_ucx.index(False)]
         raise NoWindow(f"Open MPI gives windows to UCX on {with_ucx}, but not on {without}; {openmpi.TCP_ADVICE}")
+
+
+@functools.cache
+def _status_of_first_window() -> int:
+    """Try the smallest window, once. If the first UCX window of a process fails, Open MPI crashes at the next."""
+    from mpi4py import MPI
+
+    try:
+        _component_for(np.zeros(1, np.uint8))
+    except MPI.Exception as error:
+        return error.error_code
+    return MPI.SUCCESS
 
 
 def _component_for(memory: np.ndarray) -> str:
