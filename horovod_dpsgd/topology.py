@@ -29,7 +29,6 @@ class Topology(ABC):
     relabelled = False  # whether T_t is one fixed matrix whose learners are permuted at random
     local_steps = 1  # steps per exchange
     summed = False  # whether sums of weights are sent, which must not be rounded
-    shares = 1  # the number of parts of the weights that take turns to cross between nodes
 
     def __init__(self, size: int, seed: int = 0) -> None:
         if size < 1:
@@ -213,7 +212,7 @@ class Hierarchical(Topology):
     the smaller node has learners. So T_t is doubly stochastic if nodes differ in size, too: with a and b learners the
     first node moves by the share min(a, b) / 2a towards the second. A node without a partner keeps its own mean.
 
-    With several `shares`, T_t applies to one share of the weights, and the others are mixed by P alone.
+    If it is `compressed`, T_t applies to one share of the weights, and the others are mixed by P alone.
 
     Args:
         size: The number of learners.
@@ -223,6 +222,7 @@ class Hierarchical(Topology):
 
     name = "hierarchical"
     summed = True
+    _shares = 1  # see `shares_of`
 
     def __init__(self, size: int, seed: int = 0, node_of: Sequence[int] = ()) -> None:
         super().__init__(size, seed)
@@ -234,7 +234,7 @@ class Hierarchical(Topology):
     def compressed(self, ratio: float) -> Hierarchical:
         """Return a copy whose nodes exchange at most 1/`ratio` of the weights in a step."""
         topology = copy.copy(self)
-        topology.shares = math.ceil(ratio)
+        topology._shares = math.ceil(ratio)
         return topology
 
     def partner_node(self, step: int, node: int) -> int | None:
@@ -300,7 +300,6 @@ class Lazy(Topology):
         super().__init__(graph.size, graph.seed)
         self.name = graph.name
         self.summed = graph.summed
-        self.shares = graph.shares
         self.local_steps = local_steps
         self._graph = graph
         self._strength = strength
@@ -340,6 +339,12 @@ class Lazy(Topology):
 def lazy(graph: Topology, local_steps: int, strength: float | Callable[[int], float]) -> Topology:
     """Return `graph` itself if every step mixes fully, else a `Lazy` topology around it."""
     return graph if local_steps == 1 == strength else Lazy(graph, local_steps, strength)
+
+
+def shares_of(topology: Topology) -> int:
+    """Return the number of parts of the weights that take turns to cross between nodes."""
+    graph = topology.graph
+    return graph._shares if isinstance(graph, Hierarchical) else 1
 
 
 class Present(Topology):

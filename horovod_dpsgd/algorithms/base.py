@@ -29,7 +29,7 @@ from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
-from horovod_dpsgd.topology import Hierarchical, Topology, lazy
+from horovod_dpsgd.topology import Hierarchical, Topology, lazy, shares_of
 
 EXACT_MEAN_SHARES = 8  # up to here, an exact mean takes the link no longer than a few steps of `hierarchical` do
 
@@ -263,7 +263,7 @@ class Algorithm(ABC):
             return False
         if self.settings.compressed == "auto":
             return "auto"
-        return self.settings.compression_ratio is not None or self.topology.shares > EXACT_MEAN_SHARES
+        return self.settings.compression_ratio is not None or shares_of(self.topology) > EXACT_MEAN_SHARES
 
     @property
     def staleness(self) -> Counter[int] | None:

@@ -30,7 +30,7 @@ from horovod_dpsgd.gossip.transports import network_trial
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch.optimizers import without_learning_rate
-from horovod_dpsgd.topology import Topology
+from horovod_dpsgd.topology import Topology, shares_of
 
 
 class Decentralized(Adaptable):
@@ -84,7 +84,7 @@ class Decentralized(Adaptable):
             may_warn=self.counterparts.rank == self.replica.rank == 0,
             is_asynchronous=self.asynchronous,
             adjusts_moments=not settings.mix_moments,
-            exchanged_bytes=4 / (settings.compression_ratio or self.topology.shares) / ranks_with_copies,
+            exchanged_bytes=4 / (settings.compression_ratio or shares_of(self.topology)) / ranks_with_copies,
             slow_momentum=settings.slow_momentum,
         )
         self._sketches = self._make_sketches()
@@ -314,7 +314,7 @@ def check_agreement(topology: Topology, size: int, learners: Learners) -> None:
         matrix = topology.matrix(step)
         digest.update(matrix.tobytes())
         is_valid = is_valid and np.allclose(matrix, matrix.T) and np.allclose(matrix.sum(axis=1), 1)
-    digests, shares = zip(*learners.fixed_group.gather((digest.hexdigest(), topology.shares)), strict=True)
+    digests, shares = zip(*learners.fixed_group.gather((digest.hexdigest(), shares_of(topology))), strict=True)
     if len(set(digests)) > 1:
         raise ValueError("the learners' topologies differ: all must be made with the same name and seed")
     if len(set(shares)) > 1:

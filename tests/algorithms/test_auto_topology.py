@@ -6,7 +6,7 @@ import torch
 from benchmarks.measurements.stacked.learners import mix_a_share
 from horovod_dpsgd.algorithms import Settings, auto_topology
 from horovod_dpsgd.mixing import Mixing
-from horovod_dpsgd.topology import Hierarchical
+from horovod_dpsgd.topology import Hierarchical, shares_of
 
 TWO_HOSTS, LARGE = (0, 0, 1, 1), 1_000_000
 
@@ -37,7 +37,7 @@ def test_anything_else_gets_matching_with_its_own_options(mixing, node_of, weigh
 def test_compression_gives_shares_to_a_copy_of_the_topology_and_needs_no_codec():
     graph = Hierarchical(4, node_of=TWO_HOSTS)
     settings = Settings.of(graph, Mixing(2.5, local_steps=2))
-    assert (settings.topology.shares, settings.compressed, graph.shares) == (3, False, 1)
+    assert (shares_of(settings.topology), settings.compressed, shares_of(graph)) == (3, False, 1)
 
 
 @pytest.mark.parametrize("shares", [1, 4, 16])

@@ -17,7 +17,7 @@ from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters
-from horovod_dpsgd.topology import Hierarchical, Topology
+from horovod_dpsgd.topology import Hierarchical, Topology, shares_of
 
 CLIP_EPSILON = 1e-6  # torch.nn.utils.clip_grad_norm_'s
 
@@ -67,7 +67,7 @@ class SimulatedLearners:
         if self._compressed:
             self._compressed.mix(step)
         elif topology and topology.exchange(step) is not None:
-            if topology.shares > 1:
+            if shares_of(topology) > 1:
                 mix_a_share(self._weights, topology, step)
             else:
                 self._multiply(torch.from_numpy(topology.matrix(step)).to(self._weights))
@@ -96,7 +96,7 @@ def mix_a_share(weights: Tensor, topology: Topology, step: int) -> None:
         mixed[ranks] = weights[ranks].mean(0)
     matrix = torch.from_numpy(graph.matrix(exchange)).to(weights)
     for segment in mixed.tensor_split(ranks_by_node.shape[1], dim=1):
-        share = segment.tensor_split(topology.shares, dim=1)[exchange % topology.shares]
+        share = segment.tensor_split(shares_of(topology), dim=1)[exchange % shares_of(topology)]
         share.copy_((matrix[:, :, None] * share).sum(1))  # not a matrix product, which TF32 would round
     weights.lerp_(mixed, topology.strength(step))
 
@@ -117,7 +117,7 @@ class RescaledOptimizers:
                 model,
                 lambda: len(weights) / settings.steps_per_average,
                 adjusts_moments=not settings.mix_moments,
-                exchanged_bytes=4 / (settings.compression_ratio or topology.shares),
+                exchanged_bytes=4 / (settings.compression_ratio or shares_of(topology)),
                 slow_momentum=settings.slow_momentum,
             )
             for optimizer, model in zip(self._optimizers, self._models, strict=True)

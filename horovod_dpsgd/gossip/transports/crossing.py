@@ -24,7 +24,7 @@ from horovod_dpsgd.gossip.transports.messages import Job
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch.tensors import difference
-from horovod_dpsgd.topology import Hierarchical
+from horovod_dpsgd.topology import Hierarchical, shares_of
 
 SEGMENT_UNIT = 64  # elements; segments then consist of whole cache lines for every dtype
 
@@ -75,7 +75,7 @@ class Crossing:
         node = self.partner_node(exchange)
         if node is None:
             return {}
-        shares = self._topology.shares
+        shares = shares_of(self._topology)
         turn = exchange % shares
         parts = {}
         for partner, overlap in self._overlaps(rank, node).items():
@@ -103,7 +103,7 @@ class Crossing:
         yield from self.engine.messages.swap(outgoing, incoming, step)
         for partner, other_mean in incoming.items():
             # The exchange tests a sample of all weights, which could miss a small share that is not finite
-            if self._topology.shares == 1 or looks_finite(other_mean, outgoing[partner]):
+            if shares_of(self._topology) == 1 or looks_finite(other_mean, outgoing[partner]):
                 self.received[partner] = other_mean
 
     def mix_(self, mean: Tensor, other_mean: Tensor, exchange: int) -> None:
@@ -151,7 +151,7 @@ class Crossing:
         if node == self._node:
             return 0
         overlaps = self._overlaps(self._learners.rank, node).values()
-        return sum(math.ceil(len(overlap) / self._topology.shares) for overlap in overlaps)
+        return sum(math.ceil(len(overlap) / shares_of(self._topology)) for overlap in overlaps)
 
 
 def segment(learners: Learners, rank: int, numel: int) -> slice:
