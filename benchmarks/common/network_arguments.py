@@ -8,7 +8,7 @@ MAX_IMAGE_CHANNELS = 4
 
 
 def candidates(
-    signature: inspect.Signature, sizes: dict[str, int], outputs: str, options: dict[str, Any]
+    signature: inspect.Signature, sizes: dict[str, int], outputs: str, options: dict[str, Any], prefers_default: bool
 ) -> list[dict[str, Any]]:
     """Return the sets of keyword arguments to try, in their order. Raises TypeError if the function takes none.
 
@@ -17,16 +17,20 @@ def candidates(
 
     Args:
         outputs: Which of the `sizes` is that of the output.
+        prefers_default: Whether to try the default of `num_classes` first, as runs up to version 0.8.0 used it.
     """
     parameters = signature.parameters
     takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
     named = {name: size for name, size in sizes.items() if name in parameters}
+    without_alias = sizes if takes_all else dict(named)
     alias = {} if outputs in parameters else {OUTPUTS_ALIAS: sizes[outputs]}
     if OUTPUTS_ALIAS in parameters:
         named |= alias
     unambiguous = {name: size for name, size in sizes.items() if name not in (outputs, "channels")}
     found = [sizes | named, unambiguous | named | alias, named | alias] if takes_all else [named]
     signature.bind(**found[0] | options)
+    if prefers_default and without_alias != found[0]:
+        found.insert(0, without_alias)
     return [arguments | options for arguments in found]
 
 

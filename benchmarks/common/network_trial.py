@@ -1,9 +1,10 @@
 """Look for mistakes with which a user's network would train to a wrong result, and raise no error.
 
-The trial builds networks of its own, so nothing that it does can reach the one that is trained.
+The trial calls the user's function again and changes the weights, so it must run in a process of its own.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from copy import deepcopy
 from typing import Any
 
 import torch
@@ -38,18 +39,18 @@ AUXILIARY_FIRST = (
 )
 
 
-def problems(model: nn.Module, build: Callable[[], nn.Module], inputs: Tensor, seed: int) -> Iterator[str]:
-    """Yield a line for each mistake in `model`, which is only read.
+def problems(build: Callable[[], nn.Module], inputs: Tensor, seed: int) -> Iterator[str]:
+    """Yield a line for each mistake in a network.
 
     Args:
-        build: Returns a new network of the same kind, whose outputs are as its author wrote them.
-        inputs: Three different samples, on the network's device.
+        build: Returns a new network, whose outputs are as its author wrote them.
+        inputs: Three different samples.
     """
-    if sum(weight.numel() for weight in model.parameters()) > MAX_WEIGHTS:
-        return
-    copy = _copy(model, build, seed + 1)
-    if copy is None:
-        return
+    with seeded(seed + 1):
+        copy = build()
+    _fill_zeros(copy)
+    copy.train().eval()  # some networks empty their caches in train()
+    weights = deepcopy(copy.state_dict())
     rounding = tolerance(copy, inputs)
     batch = inputs[:2]
     logits = _logits(copy, batch)
@@ -61,9 +62,13 @@ def problems(model: nn.Module, build: Callable[[], nn.Module], inputs: Tensor, s
     unsaved = _unsaved_tensors(copy)
     yield from _problems_of_outputs(copy, batch, rounding)
 
-    del copy  # before the next one takes as much memory
-    other = _copy(model, build, seed + 2) if is_repeatable else None
-    if other is not None and differ(logits, _logits(other, batch), rounding):
+    with seeded(seed + 2):
+        other = build()
+    if not is_repeatable or _addresses(other) & _addresses(copy):  # building it may have changed the shared layers
+        return
+    other.load_state_dict(weights)
+    other.train().eval()
+    if differ(logits, _logits(other, batch), rounding):
         others = _unsaved_tensors(other)
         names = [name for name, tensor in unsaved.items() if name in others and not tensor.equal(others[name])]
         yield UNSAVED.format(names=f" ({', '.join(names[:3])})" if names else "")
@@ -84,18 +89,12 @@ def differ(one: Tensor, other: Tensor, rounding: float) -> bool:
     return bool((one - other).norm() > rounding * one.norm())
 
 
-def _copy(model: nn.Module, build: Callable[[], nn.Module], seed: int) -> nn.Module | None:
-    """Return a network with the weights of `model`, as loading a checkpoint gives it, or None if it shares any."""
-    with seeded(seed):
-        copy = build()
-    if _addresses(copy) & _addresses(model):
-        return None
-    copy.load_state_dict(model.state_dict())
+def _fill_zeros(model: nn.Module) -> None:
+    """Give random weights to layers that start at zero, which would hide all layers before them."""
     with seeded(0), torch.no_grad():
-        for weight in copy.parameters():
+        for weight in model.parameters():
             if weight.dim() > 1 and weight.is_floating_point() and not weight.any():
-                weight.normal_(std=FILLING_STD)  # a layer that starts at zero would hide all before it
-    return copy.train().eval()  # some networks empty their caches in train()
+                weight.normal_(std=FILLING_STD)
 
 
 def _addresses(model: nn.Module) -> set[int]:

@@ -1,14 +1,11 @@
 """A user's own network, which a recipe names as `model: FILE.py:NAME`. See docs/own-models.md."""
 
 import inspect
-import io
 import shlex
-import sys
-import warnings
 from collections.abc import Callable
-from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
+from weakref import WeakValueDictionary
 
 import numpy as np
 import torch
@@ -20,13 +17,15 @@ from benchmarks.common.user_code import UserCode
 from benchmarks.common.user_files import MAX_COPIED_BYTES
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.startup import random_state
+from horovod_dpsgd.training.startup import isolated, random_state
 from horovod_dpsgd.training.startup.task_checks import say_once, warn_once
 from horovod_dpsgd.training.storage.earlier_code import PACKAGE, SOURCES, changed_files
-from horovod_dpsgd.training.storage.model_folder import LOADING
+from horovod_dpsgd.training.storage.model_folder import FOLDER, LOADING
 
 TRIAL_BATCH = 2  # BatchNorm cannot train on less
+PACKAGE_IMPORT = "copies.module"  # in the loading code of a file that is imported as a part of its package
 
 
 def load_code(recipe: Recipe) -> UserCode:
@@ -37,10 +36,18 @@ def load_code(recipe: Recipe) -> UserCode:
             "a file that only a run's recipe names is not executed. If you trust it, add "
             f"--set model={place} (for evaluate and predict: --model {place})"
         )
-    code = UserCode(recipe.model, "model")
+    code = UserCode(recipe.model, "model", prefers_package=_was_in_package(recipe))
     with network_loader.seeded(recipe.seed):  # its modules may draw random numbers
         code.load()
     return code
+
+
+def _was_in_package(recipe: Recipe) -> bool:
+    """Return whether the stored run has imported its file from a package. As a script it might find other modules."""
+    if not recipe.stored_run:
+        return False
+    loading = recipe.stored_run / FOLDER / LOADING
+    return loading.is_file() and f"{PACKAGE_IMPORT}(".encode() in loading.read_bytes()
 
 
 def warn_of_changes(recipe: Recipe, copies: Path) -> None:
@@ -59,12 +66,15 @@ class OwnNetwork:
         outputs: Which of the `sizes` is the number of logits.
     """
 
+    _may_be_padded = False
+
     def __init__(
         self, recipe: Recipe, sizes: dict[str, int], sample: Tensor, output_shape: tuple[int, ...], outputs: str
     ) -> None:
         self._code = load_code(recipe)
         self._imported = self._code.imported()
         self._recipe = recipe
+        self._device = recipe.device
         self._inputs = torch.stack([sample] * TRIAL_BATCH)
         self._output_shape = [TRIAL_BATCH, *output_shape]
         clashing = sizes.keys() & recipe.model_options.keys()
@@ -72,13 +82,17 @@ class OwnNetwork:
             raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
         with self._code.explaining(f"it may take {', '.join(sizes)}, and must take the model_options"):
             self._signature = inspect.signature(self._code.load())
-            self._candidates = network_arguments.candidates(self._signature, sizes, outputs, recipe.model_options)
+            self._candidates = network_arguments.candidates(
+                self._signature, sizes, outputs, recipe.model_options, prefers_default="unseeded_task" in recipe.legacy
+            )
 
         # What the first `build` finds out
         self._arguments: dict[str, Any] = self._candidates[0]
         self._container = ""  # the type of an output that holds more than the logits
         self._targets = ""  # the parameter of `forward` without which some logits are missing
+        self._spare_logits = 0  # beyond those that the data need, as a padded vocabulary has
         self._is_tried = False
+        self._made_weights = WeakValueDictionary[int, Tensor]()  # by their ids
 
     def build(self) -> nn.Module:
         """Return a new network on the recipe's device, which returns logits. Raises RecipeError if it has none."""
@@ -87,11 +101,15 @@ class OwnNetwork:
         if self._container:
             with self._code.explaining(f"the logits cannot be taken from its {self._container}"):  # as for TorchScript
                 network_outputs.return_logits(model)
+        if self._spare_logits:
+            with self._code.explaining("its spare logits cannot be left out"):
+                network_outputs.drop_spare_logits(model, self._output_shape[-1])
         return model
 
     def make(self) -> nn.Module:
         """As `build`. The first call also tells the user what may be wrong with the network."""
         model = self.build()
+        self._warn_of_reused_weights(model)
         if not self._is_tried:
             self._is_tried = True
             self._describe()
@@ -120,7 +138,7 @@ class OwnNetwork:
             model = function(**self._arguments)
         if not isinstance(model, nn.Module) or not any(weight.requires_grad for weight in model.parameters()):
             raise self._code.error(f"it must return an nn.Module with trainable weights, not {type(model).__name__}")
-        self._check_output(model.to(self._recipe.device).eval())  # this also gives lazy modules their shapes
+        self._check_output(model.to(self._device).eval())  # this also gives lazy modules their shapes
         buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
         self._check_output(model.train())  # some networks add auxiliary outputs in training
         model.load_state_dict(buffers, strict=False)
@@ -133,7 +151,11 @@ class OwnNetwork:
             self._targets = targets
             network_outputs.pass_targets(model, targets)
             found = self._shape_of_logits(model)
-        if found != self._output_shape:
+        expected = list(self._output_shape)
+        if self._may_be_padded and isinstance(found, list) and found[:-1] == expected[:-1]:
+            self._spare_logits = max(0, found[-1] - expected[-1])
+            expected[-1] += self._spare_logits
+        if found != expected:
             inputs = f"an input of shape {list(self._inputs.shape)}"
             raise self._code.error(f"for {inputs} it must return logits of shape {self._output_shape}, not {found}")
 
@@ -141,7 +163,7 @@ class OwnNetwork:
     def _shape_of_logits(self, model: nn.Module) -> list[int] | str:
         """Return that shape, or a description of an output without logits."""
         with self._code.explaining(f"it cannot take an input of shape {list(self._inputs.shape)}"):
-            output = model(self._inputs.to(self._recipe.device))
+            output = model(self._inputs.to(self._device))
         logits = network_outputs.logits_of(output)
         if not isinstance(logits, Tensor):
             return f"a {type(output).__name__} without `logits`"
@@ -167,23 +189,35 @@ class OwnNetwork:
             say_once(f"{name} gets {changes}, as the data have")
         if self._container:
             say_once(f"only the logits in the {self._container} of {name} are used: any auxiliary outputs are ignored")
+        if self._spare_logits:
+            say_once(f"{name} has {self._spare_logits:,} more logits than there are tokens: they are never predicted")
+
+    def _warn_of_reused_weights(self, model: nn.Module) -> None:
+        """The trial on a GPU cannot run in a forked process, so it makes a network before the one that is trained."""
+        weights = {id(weight): weight for weight in model.parameters()}
+        if weights.keys() & self._made_weights.keys():
+            warn_once(
+                f"{self._code.name} was called twice, first for a trial on the GPU, and has returned the same layers. "
+                "Whatever it does to them has happened twice: create them inside it"
+            )
+        self._made_weights.update(weights)
 
     def _try(self, model: nn.Module) -> None:
         """Warn of mistakes. A network that cannot be tried may still train well, so that is no error."""
-        files = self._imported.files
-        modules = [module for name, module in list(sys.modules.items()) if name.partition(".")[0] in files.names]
-        variables = [vars(module) for module in (self._imported.module, *modules)]
-        inputs = self._random_inputs(3, torch.Generator().manual_seed(0)).to(self._recipe.device)
-        trial = network_trial.problems(model, self._build_again, inputs, self._recipe.seed)
+        is_large = sum(weight.numel() for weight in model.parameters()) > network_trial.MAX_WEIGHTS
+        if is_large or environment_local_rank() != 0:  # the other ranks would print nothing
+            return
         try:
-            # The copies would repeat whatever the network has printed
-            with random_state.preserved(*variables), redirect_stdout(io.StringIO()), warnings.catch_warnings():
-                warnings.simplefilter("ignore")
-                for problem in trial:
-                    warn_once(problem)
-        except Exception as error:  # the user's code may raise anything, for instance if it can run only once
-            reason = str(error).strip().partition("\n")[0]
-            say_once(f"the network was not checked for common mistakes, since a copy of it has failed: {reason}")
+            for problem in isolated.call(self._problems_on_cpu):
+                warn_once(problem)
+        except isolated.CheckFailed as error:
+            say_once(f"the network was not checked for common mistakes, since a copy on the CPU has failed ({error})")
+
+    def _problems_on_cpu(self) -> list[str]:
+        """Call it only in an isolated process."""
+        self._device = "cpu"
+        inputs = self._random_inputs(3, torch.Generator().manual_seed(0))
+        return list(network_trial.problems(self._build_again, inputs, self._recipe.seed))
 
     def _random_inputs(self, samples: int, generator: torch.Generator) -> Tensor:
         return torch.randn(samples, *self._inputs.shape[1:], generator=generator)
@@ -231,7 +265,7 @@ class OwnNetwork:
         placement = self._imported.placement
         roots = [str(files.exported_path(root)) for root in files.roots]
         if placement.module:
-            module = call_code("copies.module", placement.module)
+            module = call_code(PACKAGE_IMPORT, placement.module)
         else:
             module = call_code("copies.script", str(files.exported_path(placement.file)))
         building = f"with copies.building(seed={self._recipe.seed}):"
@@ -244,9 +278,12 @@ class OwnNetwork:
             f"{building}\n    model = {call_code('make_network', **self._arguments)}",
             "model.load_state_dict(state_dict)",
         ]
-        if self._container or self._targets:
+        if self._container or self._targets or self._spare_logits:
             lines.append("outputs = copies.script('../network_outputs.py')")
+            lines.append("outputs.exempt_methods(model)  # the hooks do not apply inside methods such as generate")
             lines.append("hooks = [outputs.return_logits(model)]  # remove() them to get the network's own outputs")
         if self._targets:
             lines.append(f"hooks.append(outputs.pass_targets(model, {self._targets!r}))")
+        if self._spare_logits:
+            lines.append(f"hooks.append(outputs.drop_spare_logits(model, {self._output_shape[-1]}))")
         return "\n".join(lines)

@@ -108,9 +108,8 @@ class TrainedModel:
     def evaluate_heldout(self, data_dir: Path | None, learners: Learners) -> Evaluation:
         """Score the model on what the run has held out, which is now in `data_dir`. Collective."""
         task = self.task_of_training(data_dir, learners)
-        evaluation = self.evaluate_task(task, learners)
-        learners.by_first(lambda: same_heldout.check_stored(task, self.run))
-        return evaluation
+        learners.by_first(lambda: same_heldout.check_stored(task, self.run))  # before the task can keep a shard
+        return self.evaluate_task(task, learners)
 
     def evaluate_named(self, data_dir: Path, learners: Learners) -> Evaluation:
         """Score the model on the data that the user has named, without a split. Collective."""

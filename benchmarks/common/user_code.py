@@ -4,7 +4,6 @@ import os
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -14,6 +13,7 @@ import torch
 from benchmarks.common.user_files import UserFiles
 from benchmarks.common.user_imports import Placement
 from horovod_dpsgd.errors import RecipeError, UserError
+from horovod_dpsgd.training.startup import random_state
 
 
 class Imported(NamedTuple):
@@ -24,24 +24,31 @@ class Imported(NamedTuple):
     files: UserFiles
 
 
+_imported: dict[Path, Imported] = {}
+
+
 class UserCode:
     """The `name` in a `file`.
 
     Args:
         option: Where the user has given FILE.py:NAME, for messages.
+        prefers_package: Whether to import the file from its package, even if it also works as a script.
     """
 
-    def __init__(self, place: str, option: str) -> None:
+    def __init__(self, place: str, option: str, prefers_package: bool = False) -> None:
         file, _, self.name = place.rpartition(":")
         self.file = Path(os.path.abspath(os.path.expanduser(file)))
         self._title = f"{option} {place}"
+        self._prefers_package = prefers_package
 
     def imported(self) -> Imported:
         """Execute the file, once in each process. Raises RecipeError."""
         if not self.file.is_file():
             raise self.error("FILE.py:NAME is expected, with an existing file")
         with self.explaining("the file cannot be imported"):
-            return _import(self.file)
+            if self.file not in _imported:
+                _imported[self.file] = _import(self.file, self._prefers_package)
+        return _imported[self.file]
 
     def load(self) -> Callable[..., Any]:
         """Return the function or class. Raises RecipeError."""
@@ -69,10 +76,17 @@ class UserCode:
             raise self.error(f"{problem} ({type(error).__name__}{where}: {reason})") from error
 
 
-@cache
-def _import(file: Path) -> Imported:
-    placement = Placement.of(file)
-    files = UserFiles(placement)
-    with files.watching():
-        module = placement.execute()
-    return Imported(module, placement, files)
+def _import(file: Path, prefers_package: bool) -> Imported:
+    errors = []
+    rewind = random_state.remember()
+    for placement in Placement.candidates(file, prefers_package):
+        files = UserFiles(placement)
+        try:
+            with files.watching():
+                module = placement.execute()
+            return Imported(module, placement, files)
+        except Exception as error:  # not only ImportError: a wrong module of the right name can cause any
+            rewind()
+            if not placement.lacks_package(error):
+                errors.append(error)
+    raise errors[0]

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
-from benchmarks.common.user_imports import Placement, find_file, imported_names, module_name
+from benchmarks.common.user_imports import Placement, find_file, imported_names, module_name, root_of
 
 NOT_THE_USERS = ("__main__", "benchmarks", "horovod_dpsgd")
 MAX_COPIED_BYTES = 100 * 2**20  # a larger file is only named
@@ -36,7 +36,7 @@ class UserFiles:
     """Collects the files while the user's code runs. Each is read at once, since the user may go on editing it.
 
     Attributes:
-        roots: The folders from which the user's modules are imported.
+        roots: The folders from which the user's modules are imported, in the order in which Python searches them.
         names: The top-level names of these modules.
         left_out: Files that the code reads, but that are too large to copy, are hidden, or lie elsewhere.
         by_relative_path: Copied files that the code looks for in the current directory.
@@ -104,6 +104,8 @@ class UserFiles:
             if root not in self.roots:
                 self.roots.append(root)
             pending += self._imported_by(file, root, loaded)
+        searched = [Path(os.path.abspath(folder)) for folder in sys.path]
+        self.roots.sort(key=[*searched, *self.roots].index)
 
     def _imported_by(self, file: Path, root: Path, loaded: dict[str, list[Module]]) -> Iterator[Module]:
         """Yield the user's modules that a file imports."""
@@ -115,7 +117,7 @@ class UserFiles:
             roots = dict.fromkeys(member.root for member in members)
             known = dict.fromkeys([*self._placement.roots, *self.roots])
             if top not in sys.modules:  # a function imports it, and has not been called yet
-                roots = known
+                roots = dict.fromkeys(known.keys() & {root_of(top)})
             elif roots and not roots.keys() & known and top in _distributed():
                 continue
             yield from members

@@ -1,12 +1,15 @@
-"""Import a user's file as its author would: as a script, or as a part of its package."""
+"""Import a user's file as Python would: like `python FILE` if that works, or else like `python -m PACKAGE.FILE`."""
 
 import ast
 import importlib
+import os
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
+from importlib.util import find_spec
 from itertools import takewhile
 from pathlib import Path
 from types import ModuleType
@@ -21,27 +24,70 @@ class Placement:
     Attributes:
         module: Its dotted name, if it imports from its package. Otherwise "", and it is executed like a script.
         roots: The folders in which its imports are searched. The first comes before installed packages.
+        is_plain_script: Whether the other roots are added only after the file has been executed.
     """
 
     file: Path
     module: str
     roots: tuple[Path, ...]
+    is_plain_script: bool = False
 
     @classmethod
-    def of(cls, file: Path) -> "Placement":
-        """Raises SyntaxError if the file is no Python code."""
+    def candidates(cls, file: Path, prefers_package: bool) -> list["Placement"]:
+        """Return the placements to try, in their order. Raises SyntaxError if the file is no Python code."""
         packages = list(takewhile(_is_package, file.parents))
         depth = _package_depth(file, len(packages))
         root = file.parents[depth]
-        roots = dict.fromkeys([root, file.parent, *(package.parent for package in packages)])
-        return cls(file, module_name(file, root) if depth else "", tuple(roots))
+        roots = tuple(dict.fromkeys([root, file.parent, *(package.parent for package in packages)]))
+        in_project = cls(file, module_name(file, root) if depth else "", roots)
+        if len(roots) == 1:
+            return [in_project]
+        script = cls(file, "", tuple(dict.fromkeys([file.parent, *roots])), is_plain_script=True)
+        if prefers_package or _needs_package(ast.parse(file.read_bytes(), file)):
+            return [in_project, script]
+        return [script, in_project]
 
     def execute(self) -> ModuleType:
-        """Import the file. Raises whatever it raises."""
-        _search_programs_last()
-        first, *others = map(str, self.roots)
-        sys.path.insert(0, first)
-        sys.path.extend(others)
+        """Import the file. Raises whatever it raises, and then leaves nothing that another placement would find."""
+        path = list(sys.path)
+        finders = list(sys.meta_path)
+        loaded = set(sys.modules)
+        # Python puts the folder of the running program first, where its `models` or `train` would hide the user's
+        programs = [folder for folder in path if _is_of_programs(Path(folder))]
+        sys.path[:] = [str(self.roots[0]), *(folder for folder in path if folder not in programs)]
+        try:
+            if not self.is_plain_script:
+                self._search_further(programs)
+            module = self._import()
+        except Exception:
+            self._unload(sys.modules.keys() - loaded)
+            sys.path[:] = path
+            sys.meta_path[:] = [each for each in sys.meta_path if each in finders or not isinstance(each, _LastResort)]
+            raise
+        if self.is_plain_script:
+            self._search_further(programs)  # for imports inside functions
+        return module
+
+    def lacks_package(self, error: Exception) -> bool:
+        """Return whether an error of `execute` only shows that the file is no plain script."""
+        if not (self.is_plain_script and isinstance(error, ImportError)):
+            return False
+        top = (error.name or "").partition(".")[0]  # a relative import has no name
+        return not top or any((root / top).is_dir() or find_file(top, [root]) for root in self.roots[1:])
+
+    def _search_further(self, programs: list[str]) -> None:
+        sys.path.extend(map(str, self.roots[1:]))
+        if programs:
+            sys.meta_path.append(_LastResort(programs))
+
+    def _unload(self, names: set[str]) -> None:
+        """Forget those of the modules that are the user's. Many installed ones cannot be imported twice."""
+        tops = {name for name in names if "." not in name and root_of(name) in self.roots}
+        for name in names:
+            if name.partition(".")[0] in tops:
+                del sys.modules[name]
+
+    def _import(self) -> ModuleType:
         importlib.invalidate_caches()
         if self.module:
             return self._import_from_package()
@@ -65,6 +111,18 @@ def module_name(file: Path, root: Path) -> str:
     *packages, name = file.relative_to(root).parts
     stem = name.partition(".")[0]  # a compiled module has several suffixes
     return ".".join(packages if stem == "__init__" else [*packages, stem])
+
+
+def root_of(name: str) -> Path | None:
+    """Return the folder in which Python finds a top-level module, without importing it."""
+    try:
+        spec = find_spec(name)
+    except ValueError:  # it was put into sys.modules by hand
+        return None
+    if spec is None:
+        return None
+    place = next(iter(spec.submodule_search_locations or ()), spec.origin if spec.has_location else None)
+    return Path(os.path.abspath(place)).parent if place else None
 
 
 def find_file(name: str, roots: Sequence[Path]) -> Path | None:
@@ -91,6 +149,17 @@ def _imports(node: ast.AST) -> Iterator[str]:
     elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'"):
         for child in ast.iter_child_nodes(node):
             yield from _imports(child)
+
+
+def _needs_package(node: ast.AST) -> bool:
+    """Return whether code has a relative import without an alternative. One in a function would fail too late."""
+    if isinstance(node, ast.ImportFrom):
+        return node.level > 0
+    if isinstance(node, ast.Try) and node.handlers:
+        return False
+    if isinstance(node, ast.If) and re.search("__package__|__name__|__spec__|TYPE_CHECKING", ast.unparse(node.test)):
+        return False
+    return any(map(_needs_package, ast.iter_child_nodes(node)))
 
 
 def _is_package(folder: Path) -> bool:
@@ -120,20 +189,17 @@ def _is_import_from(folder: Path, name: str, file: Path) -> bool:
         return False
     if find_file(package, [file.parent]) not in (None, file):  # a neighbor has the same name
         return False
+    if package in sys.modules and root_of(package) != folder.parent:  # a library, as `torch` is in models/torch/
+        return False
     inner = rest.partition(".")[0]
-    return _is_package(folder) or bool(inner and (find_file(inner, [folder]) or find_file(rest, [folder])))
+    if inner and (find_file(inner, [folder]) or find_file(rest, [folder])):
+        return True
+    elsewhere = root_of(package)
+    return _is_package(folder) and (not elsewhere or elsewhere == folder.parent or _is_of_programs(elsewhere))
 
 
 def _is_of_programs(folder: Path) -> bool:
     return folder.resolve().is_relative_to(PROGRAMS)
-
-
-def _search_programs_last() -> None:
-    """Python puts the folder of the running program first, where its `models` or `train` would hide the user's."""
-    folders = [folder for folder in sys.path if _is_of_programs(Path(folder))]
-    if folders:
-        sys.path[:] = [folder for folder in sys.path if folder not in folders]
-        sys.meta_path.append(_LastResort(folders))
 
 
 class _LastResort(MetaPathFinder):

@@ -23,7 +23,7 @@ def choose(model: TrainedModel, wanted: str, learners: Learners | None = None, d
         # A user's own task may work on CPUs only
         task = model.make_task(ranks, device="cuda", data_dir=data_dir or model.recipe.data_dir)
         make = partial(seeded.make_model, model.recipe, task.make_model)
-        return device.failure_of(lambda: trial_step.evaluate(make().to("cuda"), task, ranks.size), ranks)
+        return device.failure_of(lambda: trial_step.evaluate(make().to("cuda"), task, ranks.size, ranks.rank), ranks)
 
     model.recipe.device = device.select(wanted, ranks, trial, may_share=True)
     if model.recipe.device == "cuda":

@@ -2,7 +2,8 @@
 
 import copy
 from collections import UserDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -14,32 +15,88 @@ Batch: TypeAlias = Any
 """A tuple or a dictionary of fields, such as inputs and labels. Dictionaries and named tuples may be nested in it.
 
 A field that is a tensor, an array or a list has the samples along its first dimension. Any other field, such as a
-number or a string, describes the whole batch.
+number or a string, describes the whole batch. Fields may differ in length, and may be empty.
 """
 
 
+def collected(batch: Batch) -> Batch:
+    """Return the batch, as a tuple if it can only be iterated over, like a generator of tensors."""
+    if isinstance(batch, Iterable) and not isinstance(batch, Mapping | tuple | list | Tensor | np.ndarray):
+        return tuple(batch)
+    return batch
+
+
+def is_missing(batch: Batch) -> bool:
+    """Return whether a batch has no fields at all."""
+    return batch is None or (isinstance(batch, Mapping | tuple | list) and not batch)
+
+
 def count_samples(batch: Batch) -> int:
-    """Return the number of samples in a batch: the length of its first tensor, or else of its first array or list."""
-    if batch is None or (isinstance(batch, Mapping | tuple | list) and not batch):
+    """Return the length of a batch's first tensor that is not empty. Without tensors, arrays and lists count."""
+    if is_missing(batch):
         return 0
-    fields = [field for field in _fields(batch) if _has_samples(field)]
+    fields = _sample_fields(batch)
     if not fields:
-        raise DataError(f"a batch must be a tuple or a dictionary with a tensor or a list, but is {batch!r:.80}")
+        if isinstance(batch, Mapping | tuple | list):
+            return 1  # only the task knows what its objects hold
+        raise DataError(f"a batch must be a tuple or a dictionary, but is {batch!r:.80}")
     tensors = [field for field in fields if isinstance(field, Tensor)]
-    return len((tensors or fields)[0])
+    return next(filter(None, map(len, tensors or fields)), 0)
+
+
+def has_common_samples(batch: Batch) -> bool:
+    """Return whether every field has an entry for each sample. A flattened tensor may have several rows for each."""
+    samples = count_samples(batch)
+    for field in _sample_fields(batch):
+        is_flattened = isinstance(field, Tensor) and 0 < samples < len(field) and len(field) % samples == 0
+        if len(field) != samples and not is_flattened:
+            return False
+    return True
 
 
 def split(batch: Batch, parts: int) -> list[Batch]:
-    """Split a batch into at most this many parts, as `Tensor.chunk` does: the last one may have fewer samples."""
-    samples = count_samples(batch)
-    size = -(-samples // parts)
-    if size == samples:
+    """Split each field of a batch as `Tensor.chunk` does, into at most this many parts. The last may be smaller."""
+    if parts == 1:
         return [batch]
-    return [_rows(batch, start, start + size, samples) for start in range(0, samples, size)]
+    samples = count_samples(batch) if has_common_samples(batch) else None
+
+    def size(field: Any) -> int:
+        units = samples or len(field)  # the rows of one sample stay together
+        return -(-units // parts) * (len(field) // units)
+
+    counts = {-(-len(field) // size(field)) for field in _sample_fields(batch) if len(field)}
+    if len(counts) > 1:  # a short field would be empty in some parts, where its mean is NaN
+        return split(batch, min(counts))
+    if counts <= {1}:
+        return [batch]
+
+    def part(index: int, field: Any) -> Any:
+        if isinstance(field, UserDict):  # a copy of a BatchEncoding would keep the offsets and words of all samples
+            return type(field)({key: part(index, value) for key, value in field.items()})
+        if _is_group(field) or (field is batch and isinstance(field, tuple | list)):
+            return _mapped(field, partial(part, index))
+        if _has_samples(field) and len(field):
+            return field[index * size(field) : (index + 1) * size(field)]
+        if hasattr(field, "chunk") and not isinstance(field, Tensor):  # an object of the task that acts as a tensor
+            return field.chunk(parts)[index]
+        return field
+
+    return [part(index, batch) for index in range(counts.pop())]
+
+
+def are_proportional(parts: Sequence[Batch]) -> bool:
+    """Return whether `split` has divided all fields of a batch in the same proportions."""
+    for part in parts[1:]:
+        for first, field in zip(_sample_fields(parts[0]), _sample_fields(part), strict=True):
+            if len(field) * count_samples(parts[0]) != len(first) * count_samples(part):
+                return False
+    return True
 
 
 def loss_divisors(parts: Sequence[Batch]) -> list[float]:
     """Return what to divide the mean loss of each part by, so that their sum is the mean over all samples."""
+    if len(parts) == 1:  # it may be empty
+        return [1]
     sizes = [count_samples(part) for part in parts]
     total = sum(sizes)
     return [total / size for size in sizes]
@@ -58,25 +115,8 @@ def to_device(batch: Batch, device: str) -> Batch:
     return moved(tuple(batch) if isinstance(batch, list) else batch)
 
 
-def _rows(batch: Batch, start: int, stop: int, samples: int) -> Batch:
-    """Return the samples from `start` to `stop` of a batch that has this many `samples`."""
-
-    def cut(field: Any) -> Any:
-        if isinstance(field, UserDict):  # a copy of a BatchEncoding would keep the offsets and words of all samples
-            return type(field)({key: cut(value) for key, value in field.items()})
-        if _is_group(field) or (field is batch and isinstance(field, tuple | list)):
-            return _mapped(field, cut)
-        if not _has_samples(field):
-            return field
-        rows, rest = divmod(len(field), samples)  # a flattened tensor has several rows for each sample
-        if rest or not rows or (rows > 1 and not isinstance(field, Tensor)):
-            raise DataError(
-                f"a batch of {samples} samples cannot be split for gradient accumulation, because one of its fields "
-                f"has the length {len(field)}: give each field one entry per sample, or override Task.micro_batches"
-            )
-        return field[start * rows : stop * rows]
-
-    return cut(batch)
+def _sample_fields(batch: Batch) -> list[Any]:
+    return [field for field in _fields(batch) if _has_samples(field)]
 
 
 def _fields(batch: Batch) -> Iterator[Any]:

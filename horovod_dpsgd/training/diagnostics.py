@@ -10,7 +10,7 @@ from horovod_dpsgd.algorithms.averaging import restored
 from horovod_dpsgd.diagnostics import dynamics, intervals
 from horovod_dpsgd.diagnostics.derivatives import same_draws
 from horovod_dpsgd.job.seeds import generator
-from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
+from horovod_dpsgd.pytorch.batches import Batch, collected, count_samples, to_device
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.task import Task
 
@@ -53,5 +53,6 @@ def _share(algorithm: Algorithm, recipe: Recipe, task: Task, step: int, samples:
         least = intervals.groups_per_learner(learners.size)
     share = order[learners.rank :: learners.size]
     batches = max(least, -(-len(share) // recipe.samples_at_once(learners.size)))
-    for batch in filter(count_samples, task.train_batches(iter(share.tensor_split(batches)))):
+    of_task = task.train_batches(iter(share.tensor_split(batches)))
+    for batch in filter(count_samples, map(collected, of_task)):
         yield to_device(batch, recipe.device)

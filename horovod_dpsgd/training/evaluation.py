@@ -14,6 +14,7 @@ from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
+from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.task import Score, Task
 
 Advance = Callable[[int], object]  # is called with the number of samples of each batch
@@ -104,8 +105,9 @@ def own_are_averaged(algorithm: Algorithm) -> bool:
 
 def scored_batches(task: Task, batches: Iterable[Batch], device: str) -> Iterator[Batch]:
     """Yield what `Task.score` is called with for these batches. An empty one is skipped, since its mean is NaN."""
-    for batch in filter(count_samples, batches):
-        for micro_batch in task.micro_batches(batch, 1):
+    cutter = MicroBatches(task)
+    for batch in batches:
+        for micro_batch in filter(count_samples, cutter.cut(batch, 1)):
             yield to_device(micro_batch, device)
 
 
@@ -118,6 +120,8 @@ def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, adv
     sums = _no_scores(task)
     for batch in scored_batches(task, task.shard_batches(part, shard, shards), device):
         score = task.score(model, batch)
+        if not score.samples and math.isnan(score.loss):  # only fields that describe the whole batch had entries
+            continue
         first_other = 1 + len(task.groups)
         sums[:first_other] += sums.new_tensor([_row(each) for each in (score, *score.groups)])
         sums[first_other:] += sums.new_tensor(_other_rows(score)).view(-1, len(COLUMNS))

@@ -78,7 +78,7 @@ class Trainer:
         with coordinator.running():
             state.begin()
             state.log.say(messages.plan(state, coordinator))
-            if state.step == 0 and self.task.evaluates_at_start:
+            if state.step == 0 and self._evaluates_at_start:
                 self._evaluate_initial_model()
             for interval in coordinator.intervals():
                 for step, batch in interval:
@@ -134,6 +134,11 @@ class Trainer:
                 self._has_advised = True
 
     @property
+    def _evaluates_at_start(self) -> bool:
+        wanted = self.task.evaluates_at_start
+        return not callable(wanted) and bool(wanted)  # a task may have a method of this name
+
+    @property
     def _compared_part(self) -> str:
         """The samples on which all models of a run are compared. Only its result needs the whole held-out set."""
         return "interim" if self.task.interim_samples else "heldout"
@@ -163,7 +168,7 @@ class Trainer:
             is_best = state.best.update(state.step, compared, self.model, self.task)
         self.coordinator.log_metrics(heldout.metrics())
         # The summary reports the final evaluation, but only `compared` is of the same samples as the initial one
-        if not is_final or (self.task.evaluates_at_start and compared is not heldout):
+        if not is_final or (self._evaluates_at_start and compared is not heldout):
             state.log.say(messages.evaluation(state, compared, is_best))
         return heldout
 

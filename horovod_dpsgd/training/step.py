@@ -6,13 +6,20 @@ from contextlib import AbstractContextManager, nullcontext
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.pytorch import embeddings, timeline
-from horovod_dpsgd.pytorch.batches import Batch, loss_divisors
+from horovod_dpsgd.pytorch.batches import Batch, count_samples
 from horovod_dpsgd.training import diagnostics
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.delays import Stopwatch, delay
+from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import kernels
+
+NO_SAMPLES = (
+    "the task's batch for step {step} has no samples, and so no mean loss: keep at least one in each batch, "
+    "or leave unusable samples out of the data set"
+)
 
 
 class TrainingStep:
@@ -27,11 +34,14 @@ class TrainingStep:
         self._state = state
         self._coordinator = coordinator
         self._recipe = state.recipe
+        self._cutter = MicroBatches(state.task)
         self._stopwatch: Stopwatch | None = None  # times the computation, only to simulate stragglers
         if self._recipe.jitter or self._recipe.slow_learner:
             self._stopwatch = Stopwatch(self._recipe.device)
 
     def __call__(self, step: int, micro_batches: list[Batch]) -> None:
+        if not micro_batches:
+            raise DataError(NO_SAMPLES.format(step=step + 1))
         state = self._state
         coordinator = self._coordinator
         lr = state.schedule(step)
@@ -46,6 +56,8 @@ class TrainingStep:
         with self._stopwatch or nullcontext():
             coordinator.optimizer.zero_grad()
             loss = self._backward(micro_batches)
+        if not count_samples(micro_batches[0]) and not loss.isfinite():  # a sum over no samples is a valid loss
+            raise DataError(NO_SAMPLES.format(step=step + 1))
         coordinator.end_step()  # averages the weights or the gradients, and steps the optimizer
 
         state.measured.end_step(step, loss, coordinator.algorithm.exposed_seconds)
@@ -53,7 +65,7 @@ class TrainingStep:
 
     def _backward(self, micro_batches: list[Batch]) -> Tensor:
         """Add the gradient of the mean loss over all samples to `p.grad`, and return that loss."""
-        divisors = loss_divisors(micro_batches)
+        divisors = self._cutter.loss_divisors(micro_batches)
         losses = []
         for index, micro_batch in enumerate(micro_batches):
             is_last = index == len(micro_batches) - 1

@@ -96,7 +96,7 @@ class Task(ABC):
         """Yield one augmented training batch for each element of `indices`, which is a 1-D tensor of sample indices.
 
         A batch is a tuple or a dictionary. Its tensors and lists have the samples along their first dimension, and its
-        other fields describe the whole batch. It may have any number of samples but 0.
+        other fields describe the whole batch. Fields may differ in length, and may be empty if the loss stays finite.
         """
 
     @abstractmethod
@@ -119,7 +119,7 @@ class Task(ABC):
 
         In a step, each has its own forward and backward pass, and its loss is weighted by its share of the samples.
         Ranks need not have equally many. The default keeps the order of the samples. Override it to group samples of
-        similar length, or to split fields that do not have one entry per sample. Then put the largest first, because
+        similar length, or to keep rows together in fields of different lengths. Then put the largest first, because
         the trial on a GPU runs only two. Diagnostics also call `loss` on small batches that were not cut.
 
         Args:

@@ -113,6 +113,14 @@ def test_weights_that_every_call_of_the_function_shares_are_left_alone():
     assert not model.head.weight.any()
 
 
+def test_a_second_network_with_the_layers_of_the_first_gets_a_warning(capsys):
+    own = network(init="self.body = BODY", top="BODY = nn.Linear(48, 8)")
+    own.make()
+    assert not warnings(capsys)
+    own.make()  # as after the trial on a GPU
+    assert "called twice" in warnings(capsys)[0]
+
+
 def test_a_network_that_can_be_built_only_once_still_trains(capsys):
     network(init="ONCE.pop()", top="ONCE = [1]").make()
     assert "was not checked" in capsys.readouterr().err

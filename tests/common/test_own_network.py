@@ -1,5 +1,7 @@
 """A user's network is imported, called and exported as its author wrote it."""
 
+import copy
+import pickle
 import random
 import runpy
 import shutil
@@ -137,6 +139,57 @@ def test_a_language_model_that_scores_only_the_last_position_without_targets_get
     assert "warning" not in capsys.readouterr().err
 
 
+PADDED = """
+    from torch import nn
+    class Net(nn.Embedding):
+        def __init__(self, vocabulary):
+            super().__init__(8, 8)
+        def forward(self, tokens, targets=None):
+            logits = self.look_up(tokens)
+            return logits if targets is not None else logits[:, -1:], None
+        def look_up(self, tokens):
+            return super().forward(tokens)
+        def stream(self, tokens):
+            self.last, _ = self(tokens)
+            yield self.last
+        def frozen(self):
+            return self.requires_grad_(False)
+"""
+
+
+def test_spare_logits_are_trained_but_not_predicted():
+    write({"net.py": PADDED})
+    own = OwnLanguageModel(recipe(), vocabulary=7, positions=16)
+    model = own.make()
+    tokens = torch.tensor([[1, 2, 3]])
+    for each in model, exported(own, model):
+        assert each.train()(tokens).equal(model.weight[tokens])
+        assert each.eval()(tokens).equal(model.weight[tokens, :7])
+    assert "must return logits" in error_line(RecipeError, OwnLanguageModel(recipe(), 9, 16).make)
+
+
+def test_the_methods_of_an_exported_network_get_its_own_outputs():
+    write({"net.py": PADDED})
+    own = OwnLanguageModel(recipe(), vocabulary=7, positions=16)
+    loaded = exported(own, own.make())
+    tokens = torch.tensor([[1, 2, 3]])
+    for model in loaded, copy.deepcopy(loaded), pickle.loads(pickle.dumps(loaded)):
+        assert model.frozen() is model
+        model.weight += 1
+        stream = model.stream(tokens)
+        assert next(stream) is model.last and model.last.equal(model.weight[tokens[:, -1:]])
+        assert model(tokens).shape == (1, 3, 7)
+    assert torch.compile(loaded, backend="eager", fullgraph=True)(tokens).equal(loaded(tokens))
+
+
+@pytest.mark.parametrize(("keys", "expected"), [({"format": 13}, 4), ({}, 10)])
+def test_a_stored_run_gives_its_network_the_num_classes_that_it_had(keys, expected):
+    make = "lambda num_classes=4, **sizes: torch.nn.Sequential(Net(num_classes), torch.nn.LazyLinear(sizes['classes']))"
+    write({"net.py": f"{network('logits')}\nmake = {make}"})
+    own = models.of_user(recipe("net.py:make", **keys), classes=10, image_size=28, channels=1)
+    assert own.build()[0].out_features == expected
+
+
 # ---- imports and files ----
 
 THREE = "FACTOR = 3"
@@ -188,6 +241,56 @@ def test_a_file_finds_its_neighbors_in_training_and_in_its_export(parts, files, 
     forget(tmp_path)
     shutil.rmtree("repo")
     assert factor(exported(own, model)) == 3 and "warning" not in capsys.readouterr().err
+
+
+FALLBACK = "try:\n    from .blocks import FACTOR\nexcept ImportError:\n    from blocks import FACTOR"
+
+
+@pytest.mark.parametrize(
+    ("folder", "parts", "init"),
+    [
+        ("code", dict(top=FALLBACK), ""),
+        ("net-1.0", dict(top=FALLBACK), ""),
+        ("zoo", dict(top=FALLBACK), "1 / 0"),
+        ("zoo", dict(top="if __package__: from .blocks import FACTOR\nelse: from blocks import FACTOR"), "1 / 0"),
+        ("nets/torch", dict(top="from .blocks import FACTOR"), ""),
+        ("nets/tabnanny", dict(top="from blocks import FACTOR\ndef later(): import tabnanny"), ""),
+    ],
+)
+def test_the_folder_of_a_file_may_have_any_name(folder, parts, init):
+    write({"nets/__init__.py": "", "blocks.py": "FACTOR = 7", f"{folder}/__init__.py": init})
+    write({f"{folder}/net.py": network(**parts), f"{folder}/blocks.py": THREE})
+    own, model = built(f"{folder}/net.py:Net")
+    assert factor(model) == factor(exported(own, model)) == 3
+    assert "'tabnanny'" not in own.loading_code(), "the export must not hide that library"
+
+
+@pytest.mark.parametrize("top", [FALLBACK, "from zoo.blocks import FACTOR", "from .blocks import FACTOR"])
+def test_the_error_of_an_import_names_its_real_cause(top):
+    write({"zoo/net.py": network(top=top), "zoo/blocks.py": "import not_installed"})
+    assert "not_installed" in error_line(RecipeError, built, "zoo/net.py:Net")
+
+
+def test_a_stored_run_that_has_imported_from_a_package_does_so_again():
+    top = "try:\n    from .blocks import FACTOR\nexcept ImportError:\n    FACTOR = 1"
+    write({"zoo/net.py": network(top=top), "zoo/blocks.py": THREE})
+    write({"run/export/loading.json": """{"file": "make_network = copies.module('zoo.net').Net"}"""})
+    stored = recipe("zoo/net.py:Net")
+    stored.stored_run = Path("run")
+    assert factor(models.of_user(stored, classes=10, image_size=28, channels=1).build()) == 3
+
+
+@pytest.mark.parametrize("file", ["net.py", "outer.py"])
+def test_an_exported_model_is_unpickled_by_a_process_that_has_loaded_the_export(file):
+    write({"net.py": network("3 * logits, None"), "outer.py": "from net import Net"})
+    own, model = built(f"{file}:Net")
+    finders = list(sys.meta_path)
+    ensemble = pickle.dumps([exported(own, model), exported(own, model)])
+    sys.meta_path[:] = finders
+    for name in [name for name in sys.modules if name.startswith("exported_network_")]:
+        del sys.modules[name]
+    exported(own, model, "moved")
+    assert [factor(each) for each in pickle.loads(ensemble)] == [3, 3]
 
 
 def test_a_module_of_the_program_is_found_if_the_user_has_none_of_that_name():

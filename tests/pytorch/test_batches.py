@@ -40,11 +40,22 @@ def test_every_field_follows_its_samples(kind):
     assert moved["pair"].inputs.is_meta and moved["boxes"][0]["at"].is_meta and not batch[0]["flat"].is_meta
 
 
-def test_a_field_of_another_length_can_only_stay_whole():
-    batch = {"frames": torch.ones(4, 9), "joined targets": torch.ones(7)}
-    assert split(batch, 1)[0] is batch
-    with pytest.raises(DataError, match="has the length 7"):
-        split(batch, 2)
+@pytest.mark.parametrize(
+    ("lengths", "parts", "expected"),
+    [
+        ((12, 4), 2, [(6, 2), (6, 2)]),
+        ((4, 7), 2, [(2, 4), (2, 3)]),
+        ((0, 4), 2, [(0, 2), (0, 2)]),
+        ((8, 2), 4, [(4, 1), (4, 1)]),
+        ((8, 1), 4, [(8, 1)]),
+        ((0, 0), 2, [(0, 0)]),
+    ],
+)
+def test_fields_of_different_lengths_are_each_cut_and_none_becomes_empty(lengths, parts, expected):
+    batch = tuple(map(torch.arange, lengths))
+    found = split(batch, parts)
+    assert [tuple(map(len, part)) for part in found] == expected
+    torch.testing.assert_close(tuple(map(torch.cat, zip(*found, strict=True))), batch)
 
 
 def test_a_batch_needs_samples_that_can_be_counted():

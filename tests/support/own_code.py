@@ -24,7 +24,7 @@ def forget(folder):
         if any(str(place).startswith(str(folder)) for place in places):
             del sys.modules[name]
     sys.path[:] = [path for path in sys.path if not path.startswith(str(folder))]
-    user_code._import.cache_clear()
+    user_code._imported.clear()
     task_checks.warn_once.cache_clear()
     task_checks.say_once.cache_clear()
 

@@ -17,6 +17,8 @@ TARGETS = ("targets", "target", "labels", "y")  # names of the second parameter 
 
 
 class OwnLanguageModel(OwnNetwork):
+    _may_be_padded = True
+
     def __init__(self, recipe: Recipe, vocabulary: int, positions: int) -> None:
         tokens = torch.zeros(min(TRIAL_TOKENS, positions), dtype=torch.int64)
         sizes = {"vocabulary": vocabulary, "positions": positions}
@@ -29,8 +31,8 @@ class OwnLanguageModel(OwnNetwork):
         return model
 
     def _targets_parameter(self, model: nn.Module, found: list[int] | str) -> str | None:
-        samples, tokens, vocabulary = self._output_shape
-        if tokens == 1 or found != [samples, 1, vocabulary]:
+        samples, tokens, _ = self._output_shape
+        if tokens == 1 or found[:-1] != [samples, 1]:
             return None
         second = list(inspect.signature(model.forward).parameters)[1:2]
         return next((name for name in second if name in TARGETS), None)

@@ -16,7 +16,7 @@ from horovod_dpsgd.topology import Hierarchical, Matching
 from horovod_dpsgd.training.config import recipe_file, topology_choice
 from horovod_dpsgd.training.config.arguments import parser
 from horovod_dpsgd.training.config.recipe import Recipe, check_resumable
-from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage import earlier_runs, saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 NOT_KEYS = ("recipe", "output", "resume", "resume_average", "set")  # all other options set the key of their name
@@ -55,6 +55,7 @@ def read_recipe(
 
 def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool) -> Recipe:
     overrides = _overrides(args, None, speaks=not elsewhere)
+    refuses_legacy = overrides.get("legacy") == []
     if overrides.get("init_from") and not args.recipe:
         earlier = saved_model.run_around(Path(os.path.expanduser(str(overrides["init_from"]))))
         if not os.path.exists(earlier / CONFIG):
@@ -62,7 +63,11 @@ def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, els
         not_inherited = {"device": "auto", "checkpoint_minutes": "auto", "legacy": []}
         default = str(earlier / CONFIG)
         overrides = not_inherited | overrides
-    return recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)
+    recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)
+    if recipe.init_from and not refuses_legacy:
+        inherited = earlier_runs.inherited_legacy(recipe.init_from)
+        recipe.legacy = recipe.legacy + [name for name in inherited if name not in recipe.legacy]
+    return recipe
 
 
 def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) -> Recipe:

@@ -21,6 +21,7 @@ from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.topology import AUTO, TOPOLOGIES, Matching
 from horovod_dpsgd.training.config import recipe_yaml
+from horovod_dpsgd.training.storage import upgrade
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
 
 LENGTHS = {"epochs", "max_steps"}
@@ -52,7 +53,7 @@ Legacy = Literal[
     "ungrouped_batches",  # texts are not grouped by length, which would draw other masks for dropout
     "frozen_embeddings",  # LoRA trains no embeddings of untrained tokens
     "unbalanced_experts",  # a mixture of experts gets no balancing loss
-    "unseeded_task",  # the task is made with the random state that its script has left
+    "unseeded_task",  # the task is made with its script's random state, and a network keeps its default num_classes
 ]
 
 
@@ -60,7 +61,8 @@ class Recipe(BaseModel):
     """All hyperparameters of one run, as a pydantic model.
 
     Its fields are the keys of a recipe's YAML file and of `--set`. Every run writes them, with their defaults, to its
-    `config.yaml`. Unknown keys and invalid combinations are rejected.
+    `config.yaml`. Unknown keys and invalid combinations are rejected. The keys that an earlier release has stored are
+    accepted too.
     """
 
     model_config = ConfigDict(extra="forbid", allow_inf_nan=False, protected_namespaces=())
@@ -157,6 +159,14 @@ class Recipe(BaseModel):
     diagnostics_every: int = Field(10, gt=0)
     diagnostics_samples: int | None = Field(None, gt=0)  # of the training set, drawn anew each time; null: all
     diagnostics_hessian: bool = False  # also eq. 5: as many Hessian-vector products over them as there are learners
+
+    @model_validator(mode="before")
+    @classmethod
+    def _upgrade(cls, keys: Any) -> Any:
+        """Accept an older run's `config.yaml` from a script that has read the file itself."""
+        if isinstance(keys, dict) and type(keys.get("format")) is int and 1 <= keys["format"] < FORMAT:
+            return upgrade.numbered_recipe(keys, "the recipe")
+        return keys
 
     @model_validator(mode="before")
     @classmethod

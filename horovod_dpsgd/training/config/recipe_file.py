@@ -120,6 +120,9 @@ def _keep_settled(keys: dict[str, Any], stored: Recipe) -> None:
     if "accumulate" not in keys and not was_given:
         keys["accumulate"] = stored.accumulate
         keys.setdefault("auto_accumulate", stored.auto_accumulate)
+    legacy = keys.get("legacy")
+    if isinstance(legacy, list) and all(name in stored.legacy for name in legacy):
+        del keys["legacy"]  # the run's command cannot name what an upgrade or `init_from` has added
     for key in SETTLED:
         keys.setdefault(key, getattr(stored, key))
 

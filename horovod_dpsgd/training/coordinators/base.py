@@ -14,8 +14,9 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.gossip.transports.network_trial import NetworkInUse
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import timeline
-from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
+from horovod_dpsgd.pytorch.batches import Batch, to_device
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone
+from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.task import Part, Sampler
 
@@ -95,6 +96,7 @@ class Coordinator(ABC):
                 steps.append(part.step)
                 yield sampler.indices(part)
 
+        cutter = MicroBatches(self.task)
         batches = iter(self.task.train_batches(indices()))
         while True:
             with timeline.section("waiting_for_data"):
@@ -102,22 +104,12 @@ class Coordinator(ABC):
                 if batch is _END:
                     break
                 step = steps.popleft()
-                micro_batches = self._micro_batches(step, batch)
+                # On the host, where looking at the batch's values does not wait for a GPU
+                on_host = cutter.cut(batch, recipe.accumulate)
+                micro_batches = [to_device(part, recipe.device) for part in on_host]
             yield step, micro_batches
         if steps:
             raise DataError(f"train_batches has skipped {len(steps)} step(s): yield a batch for each tensor of indices")
-
-    def _micro_batches(self, step: int, batch: Batch) -> list[Batch]:
-        """Cut a batch while it is on the host, where looking at its values does not wait for a GPU."""
-        parts = []
-        if count_samples(batch):
-            parts = list(filter(count_samples, self.task.micro_batches(batch, self.recipe.accumulate)))
-        if not parts:
-            raise DataError(
-                f"the task's batch for step {step + 1} has no samples, and so no mean loss: keep at least one in each "
-                "batch, or leave unusable samples out of the data set"
-            )
-        return [to_device(part, self.recipe.device) for part in parts]
 
     # Reductions
 

@@ -88,7 +88,8 @@ def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
     ranks = learners.fixed_group.without_timeout()
     needed = []
     kernels.configure(recipe.fast_kernels)
-    failure = failure_of(lambda: needed.append(trial_step.least_accumulate(recipe, task, learners.size)), learners)
+    trial = partial(trial_step.least_accumulate, recipe, task, learners.size, learners.rank)
+    failure = failure_of(lambda: needed.append(trial()), learners)
     if failure:
         if LACK_OF_MEMORY.search(failure) and not recipe.auto_accumulate:
             return f"{failure}. A larger value of accumulate may fit"

@@ -29,6 +29,8 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
     Only the first rank reads `init_from`, since every algorithm begins by broadcasting that rank's weights.
     """
     ranks = learners.fixed_group
+    if recipe.has_model_file:  # one rank of each host tries it, while the others wait
+        ranks = ranks.without_timeout()
     make_model = explaining_broken_imports()(task.make_model)
     model = ranks.all_or_none(partial(seeded.make_model, recipe, make_model), "making the model")
     if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):

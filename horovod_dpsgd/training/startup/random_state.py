@@ -35,7 +35,7 @@ def remember(*holders: object) -> Callable[[], None]:
     ]
     if torch.cuda.is_initialized():
         resets.append(partial(torch.cuda.set_rng_state, torch.cuda.get_rng_state()))
-    resets += filter(None, map(_reset_of, held_by(holders)))
+    resets += filter(None, map(_reset_of, _held_by(holders)))
 
     def rewind() -> None:
         for reset in resets:
@@ -57,11 +57,11 @@ def _reset_of(value: Any) -> Callable[[], object] | None:
     return None
 
 
-def held_by(holders: Iterable[object], depth: int = MAX_DEPTH) -> Iterable[object]:
-    """Return the holders, their attributes and items, and so on to this depth."""
+def _held_by(holders: Iterable[object]) -> Iterable[object]:
+    """Return the holders, their attributes and items, and so on to `MAX_DEPTH`."""
     found = {id(holder): holder for holder in holders}
     newest = found.copy()
-    for _ in range(depth):
+    for _ in range(MAX_DEPTH):
         newest = {id(part): part for holder in newest.values() for part in _parts(holder) if id(part) not in found}
         found |= newest
     return found.values()

@@ -42,6 +42,9 @@ def prepare(
     leader = learners.leader if isinstance(learners, ElasticLearners) else None
     job = leader.options.job if leader else ""
     if not leader:
+        legacy = ranks.broadcast(recipe.legacy)
+        if recipe.init_from:  # some of it is inherited from that run, which other hosts need not have
+            recipe.legacy = legacy
         check_consistency(learners, recipe)
         members(recipe, learners.node_of)  # which raises before a folder is made
 

@@ -9,17 +9,18 @@ import torch
 from torch import nn
 
 from horovod_dpsgd.algorithms import ALGORITHMS
-from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
+from horovod_dpsgd.pytorch.batches import Batch, collected, count_samples, to_device
 from horovod_dpsgd.topology import Hierarchical
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import scored_batches
+from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.startup import batch_norm, seeded
 from horovod_dpsgd.training.task import Task
 
 MARGIN = 0.1  # of the memory that a pass needs for a moment, for NCCL's buffers, fragmentation and longer samples
 
 
-def least_accumulate(recipe: Recipe, task: Task, ranks: int) -> int:
+def least_accumulate(recipe: Recipe, task: Task, ranks: int, rank: int = 0) -> int:
     """Return the least `accumulate` that the recipe allows and that fits. If there is none, raise what PyTorch does."""
     model = seeded.make_model(recipe, task.make_model).to("cuda")
     if recipe.freeze_batch_norm:
@@ -28,8 +29,11 @@ def least_accumulate(recipe: Recipe, task: Task, ranks: int) -> int:
     copies = _copies_of_weights(recipe, ranks)
     samples = recipe.batch_size // ranks
     _reserved = [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
-    batch = task.largest_batch(samples)
-    evaluate(model, task, shards=1 if recipe.eval_own else ranks)
+    batch = collected(task.largest_batch(samples))
+    if recipe.eval_own:
+        evaluate(model, task, shards=1)
+    else:
+        evaluate(model, task, shards=ranks, shard=rank)  # a task may keep the first shard that it is asked for
     most = samples if recipe.auto_accumulate else recipe.accumulate
     for accumulate in (parts for parts in range(recipe.accumulate, most) if samples % parts == 0):
         # cuDNN and cuBLAS report a lack of memory as a plain RuntimeError. One with another cause recurs below
@@ -55,10 +59,10 @@ def _copies_of_weights(recipe: Recipe, ranks: int) -> int:
 
 
 @torch.no_grad()
-def evaluate(model: nn.Module, task: Task, shards: int) -> None:
+def evaluate(model: nn.Module, task: Task, shards: int, shard: int = 0) -> None:
     """Score a batch. While a run scores the mean, the learner's own weights take the place of the gradients."""
     _own_weights = [torch.empty_like(p) for p in model.parameters() if p.requires_grad]
-    for batch in scored_batches(task, islice(task.shard_batches("heldout", 0, shards), 1), "cuda"):
+    for batch in scored_batches(task, islice(task.shard_batches("heldout", shard, shards), 1), "cuda"):
         task.score(model.eval(), batch)
 
 
@@ -66,9 +70,10 @@ def _step(network: nn.Module, task: Task, batch: Batch, accumulate: int, amp: bo
     """Run a step once to let cuDNN choose its kernels, once to measure its memory, and once with the margin."""
     if not count_samples(batch):
         return  # the task has left out these samples, so there is nothing to try
-    cuts = [task.micro_batches(batch, accumulate)]
-    if accumulate == 1 and type(task).micro_batches is not Task.micro_batches:
-        cuts.append(task.micro_batches(batch, 2))  # the task may cut other batches, even if it leaves this one whole
+    cutter = MicroBatches(task)
+    cuts = [cutter.cut(batch, accumulate)]
+    if accumulate == 1 and cutter.is_overridden:
+        cuts.append(cutter.cut(batch, 2))  # the task may cut other batches, even if it leaves this one whole
     steps = [[to_device(part, "cuda") for part in cut] for cut in cuts]
 
     def passes() -> None:

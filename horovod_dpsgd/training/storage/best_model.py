@@ -22,6 +22,7 @@ from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek,
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.evaluation import Heldout
+from horovod_dpsgd.training.startup.task_checks import warn_once
 from horovod_dpsgd.training.storage import frozen_base, model_folder, own_files, run_folder
 from horovod_dpsgd.training.task import Task
 
@@ -100,8 +101,13 @@ class BestModel:
     def update(self, step: int, heldout: Heldout, model: nn.Module, task: Task) -> bool:
         """Call it while `model` holds the weights that were evaluated. Returns whether they are the best so far."""
         record = Record(step=step, loss=heldout.loss, error_percent=heldout.error_percent)
-        if task.best_by != "loss":
-            record["chosen_by"] = {task.best_by: heldout.figures(task)[task.best_by]}
+        name = task.best_by
+        if isinstance(name, str) and name != "loss":  # a task may use this attribute for something else
+            figures = heldout.figures(task)
+            if name in figures:
+                record["chosen_by"] = {name: figures[name]}
+            else:
+                warn_once(f"the task's best_by, {name!r}, is none of its held-out figures, so the loss chooses {FILE}")
         if self._writes and is_better(record, self._saved):
             self._saved = record
             state = {"record": record, "model": model.state_dict()}

@@ -4,10 +4,23 @@ from pathlib import Path
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training.config import recipe_file
-from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.config.recipe import Legacy, Recipe
 from horovod_dpsgd.training.storage import saved_model
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
 from horovod_dpsgd.training.storage.run_log import CONFIG
+
+# These decide on the classes, the split and the network, which the weights of a run depend on
+INHERITED: tuple[Legacy, ...] = ("format_13_layouts", "unseeded_task")
+
+
+def inherited_legacy(place: Path) -> list[Legacy]:
+    """Return the behaviors of an earlier release that a run keeps if it starts from these weights."""
+    try:
+        run = saved_model.run_around(place)
+        earlier = recipe_file.load(str(run / CONFIG), run, {}, elsewhere=True)
+    except UserError:  # only the weights are needed to start. The run warns that it has no record of their data
+        return []
+    return [name for name in INHERITED if name in earlier.legacy]
 
 
 def trained_before(recipe: Recipe) -> TrainedSamples | None:

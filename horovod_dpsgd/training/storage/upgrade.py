@@ -51,6 +51,11 @@ def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
     unnumbered = max((number for key, number in FORMAT_BY_NEW_KEY.items() if key in keys), default=1)
     if (path.parent / "export/class-checksums.json").exists() and not any(path.parent.glob("export/preprocessing.*")):
         unnumbered = min(unnumbered, 10)  # a resume in format 12 has rewritten the recipe, but not these files
+    return numbered_recipe({"format": unnumbered} | keys, path)
+
+
+def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
+    """Upgrade a recipe that has the key `format`."""
     steps = {
         2: _recipe_to_2,
         9: _recipe_to_9,
@@ -59,7 +64,7 @@ def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
         14: _recipe_to_14,
         15: _recipe_to_15,
     }
-    return _apply(steps, {"format": unnumbered} | keys, path)
+    return _apply(steps, keys, origin)
 
 
 def _recipe_to_2(keys: Keys) -> Keys:

@@ -78,7 +78,7 @@ def test_ranks_with_other_heldout_data_get_a_warning(first, second, warns, tmp_p
     ranks = SimpleNamespace(broadcast=lambda _: same_heldout.sketch_of(first), gather=lambda own: [False, own])
     ranks.by_first = lambda work: work()
     ranks.rank = 0
-    learners = SimpleNamespace(fixed_group=SimpleNamespace(without_timeout=lambda: ranks))
+    learners = SimpleNamespace(size=1, fixed_group=SimpleNamespace(without_timeout=lambda: ranks))
     same_heldout.check(second, Recipe(**KEYS), learners, tmp_path)
     assert ("warning: rank 1 has other held-out data" in capsys.readouterr().err) == warns
 
@@ -97,18 +97,30 @@ def test_a_resume_and_an_evaluation_compare_with_the_start(learners, tmp_path, c
     assert "than the run began with" in capsys.readouterr().err
 
 
-def test_a_large_set_is_read_in_a_small_shard_and_to_its_end():
+def test_a_large_set_is_read_only_in_part_and_the_task_does_not_notice():
     class Switching(Table):
-        samples = 50_000
+        augments = True
 
         def shard_batches(self, part, shard, shards):
             self.augments = False
             yield from super().shard_batches(part, shard, shards)
-            self.augments = True
+            raise AssertionError("read to the end")
 
     task = Switching(torch.rand(5000, 1))
     (values,) = same_heldout.sketch_of(task).values()
-    assert len(values) == 100 and task.augments
+    assert len(values) == same_heldout.SAMPLES and task.augments
+
+
+@pytest.mark.parametrize(("earlier", "phrase"), [(Table(), ""), (Table(ROWS[1:]), "had other"), (None, "is unknown")])
+def test_init_from_warns_unless_the_split_is_known_to_be_the_same(earlier, phrase, learners, tmp_path, capsys):
+    first = tmp_path / "first"
+    first.mkdir()
+    if earlier:
+        three_ranks = SimpleNamespace(size=3, fixed_group=learners)
+        same_heldout.check(earlier, Recipe(**KEYS), three_ranks, first)
+    same_heldout.check(Table(), Recipe(**KEYS, init_from=first), learners, tmp_path)
+    said = capsys.readouterr().err
+    assert phrase in said and ("warning" in said) == bool(phrase)
 
 
 def test_a_stream_is_not_used_up():

@@ -1,0 +1,75 @@
+"""Commands and subclasses that were written for an earlier release need no change."""
+
+import pytest
+import torch
+import yaml
+from pydantic import ValidationError
+
+from horovod_dpsgd import Topology
+from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.formats import FORMAT
+from horovod_dpsgd.training import Recipe, Task
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.micro_batches import MicroBatches
+
+KEYS = dict(task="folder", model="mlp", lr=1, batch_size=2, max_steps=1)
+STORED = KEYS | {"format": 13, "legacy": ["full_decoding"]}
+NAMES = {
+    Task: """best_by chance_loss check_init_from class_names classes continues describe_heldout evaluates_at_start
+        groups heldout_figures heldout_samples interim_samples known_by largest_batch load_config loading_code loss
+        make_model micro_batches network order other_errors pretrained reported_as save_config save_data_record score
+        shard_batches tokens_per_sample train_batches""",
+    Topology: """consensus_contraction exchange expected_gram graph local_steps matrix partner partners period
+        permutation relabelled row spectral_gap strength summed""",
+}
+
+
+@pytest.fixture
+def command(tmp_path, monkeypatch):
+    """Returns the recipe of a command line, beside a run of 0.8.0."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "old").mkdir()
+    (tmp_path / "old/config.yaml").write_text(yaml.safe_dump(STORED))
+    (tmp_path / "mine.yaml").write_text(yaml.safe_dump(KEYS))
+    return lambda words: recipe_of(words.split(), tmp_path)
+
+
+def test_a_stored_config_is_a_recipe(command):
+    assert Recipe(**STORED).legacy == command("--output old --resume").legacy
+    with pytest.raises(ValidationError):
+        Recipe(**KEYS, format=FORMAT + 1)
+
+
+def test_a_run_resumes_by_its_own_command(command):
+    resume = "--recipe mine --output old --resume auto"
+    assert command(f"{resume} --set legacy=[full_decoding]").legacy == command(resume).legacy
+    with pytest.raises(RecipeError, match="another recipe"):
+        command(f"{resume} --set legacy=[class_folders_only]")
+
+
+@pytest.mark.parametrize("recipe", ["", "--recipe mine"])
+def test_init_from_keeps_what_decides_on_classes_and_splits(command, recipe):
+    assert command(f"{recipe} --init-from old").legacy == ["format_13_layouts", "unseeded_task"]
+    assert command(f"{recipe} --init-from old --set legacy=[]").legacy == []
+
+
+@pytest.mark.parametrize("base", NAMES)
+def test_a_base_class_gains_no_name_that_a_subclass_may_have(base):
+    names = {name for name in vars(base) if not name.startswith(("__", "_abc"))}
+    assert names == set(NAMES[base].split())
+
+
+@pytest.mark.parametrize(
+    ("member", "parts"),
+    [
+        (4, 2),
+        (property(lambda self: [4]), 2),
+        (lambda self, batch: [batch], 2),
+        (lambda self, batch, parts: [batch], 1),
+        (staticmethod(lambda rows, count: [rows]), 1),
+    ],
+)
+def test_micro_batches_is_called_only_if_it_overrides_the_method(member, parts):
+    members = dict.fromkeys(Task.__abstractmethods__) | {"micro_batches": member}
+    task = type("Own", (Task,), members)()
+    assert len(MicroBatches(task).cut((torch.ones(4),), 2)) == parts
