@@ -10,6 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from released.jobs import check_out
 from released.layouts.folder import checksum
 from released.layouts.layouts import LAYOUTS, SEEDS, generate
 
@@ -33,11 +34,7 @@ def answer(reading, root: Path) -> str:
 
 
 def read_with(commit: str, folders: list, scratch: Path) -> list:
-    source = scratch / commit
-    source.mkdir()
-    command = ["git", "archive", commit, "benchmarks", "horovod_dpsgd"]
-    archive = subprocess.check_output(command, cwd=HERE.parents[2])
-    subprocess.run(["tar", "x"], input=archive, cwd=source, check=True)
+    source = check_out(commit, scratch)
     env = os.environ | {"PYTHONPATH": str(source), "XDG_CACHE_HOME": str(source / "cache")}
     command = [sys.executable, HERE / "read_with_release.py"]
     return json.loads(subprocess.check_output(command, input=json.dumps(folders), text=True, env=env))

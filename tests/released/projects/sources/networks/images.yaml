@@ -1,0 +1,7 @@
+task: folder
+data_dir: images
+model: mlp
+lr: 0.02
+batch_size: 4
+max_steps: 6
+data_options: {image_size: 8, workers: 0}

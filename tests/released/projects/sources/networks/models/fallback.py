@@ -1,0 +1,13 @@
+from torch import nn
+import config
+
+try:
+    from .growth import FACTOR
+except ImportError:
+    from growth import FACTOR
+
+WIDTH = FACTOR * config.WIDTH
+
+
+def make(classes):
+    return nn.Sequential(nn.Flatten(), nn.Linear(192, WIDTH), nn.Linear(WIDTH, classes))

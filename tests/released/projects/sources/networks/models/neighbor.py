@@ -1,0 +1,6 @@
+from torch import nn
+from config import WIDTH
+
+
+def make(classes):
+    return nn.Sequential(nn.Flatten(), nn.Linear(192, WIDTH), nn.Linear(WIDTH, classes))
