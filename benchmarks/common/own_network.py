@@ -21,11 +21,12 @@ from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import isolated, random_state
 from horovod_dpsgd.training.startup.task_checks import say_once, warn_once
+from horovod_dpsgd.training.storage import saved_model
 from horovod_dpsgd.training.storage.earlier_code import PACKAGE, SOURCES, changed_files
 from horovod_dpsgd.training.storage.model_folder import FOLDER, LOADING
 
 TRIAL_BATCH = 2  # BatchNorm cannot train on less
-PACKAGE_IMPORT = "copies.module"  # in the loading code of a file that is imported as a part of its package
+PLAIN_SCRIPT = "  # as a plain script"  # in the loading code, where later commands look for it
 
 
 def load_code(recipe: Recipe) -> UserCode:
@@ -43,11 +44,17 @@ def load_code(recipe: Recipe) -> UserCode:
 
 
 def _was_in_package(recipe: Recipe) -> bool:
-    """Return whether the stored run has imported its file from a package. As a script it might find other modules."""
-    if not recipe.stored_run:
+    """Return whether the run of the weights has imported the file with its package on the path.
+
+    As a plain script, the file might find other modules of the same names.
+    """
+    run = recipe.stored_run
+    if not run and recipe.init_from:
+        run = saved_model.run_around(recipe.init_from)
+    if not run or not (run / FOLDER / LOADING).is_file():
         return False
-    loading = recipe.stored_run / FOLDER / LOADING
-    return loading.is_file() and f"{PACKAGE_IMPORT}(".encode() in loading.read_bytes()
+    code = (run / FOLDER / LOADING).read_text(errors="replace")
+    return "make_network = copies." in code and PLAIN_SCRIPT not in code  # 0.8.0 had only plain scripts, and no copies
 
 
 def warn_of_changes(recipe: Recipe, copies: Path) -> None:
@@ -265,16 +272,17 @@ class OwnNetwork:
         placement = self._imported.placement
         roots = [str(files.exported_path(root)) for root in files.roots]
         if placement.module:
-            module = call_code(PACKAGE_IMPORT, placement.module)
+            module = call_code("copies.module", placement.module)
         else:
             module = call_code("copies.script", str(files.exported_path(placement.file)))
+        remark = PLAIN_SCRIPT if placement.is_plain_script else ""
         building = f"with copies.building(seed={self._recipe.seed}):"
         lines = [
             *(f"# Note: {line}" for line in self._missing_files()),
             "import runpy",
             f"Copies = runpy.run_path(folder + '/{PACKAGE}/network_loader.py')['Copies']",
             f"copies = Copies(folder + '/{SOURCES}', roots={roots!r}, names={sorted(files.names)!r})",
-            f"{building}\n    make_network = {module}.{self._code.name}",
+            f"{building}\n    make_network = {module}.{self._code.name}{remark}",
             f"{building}\n    model = {call_code('make_network', **self._arguments)}",
             "model.load_state_dict(state_dict)",
         ]

@@ -40,7 +40,7 @@ class Placement:
         root = file.parents[depth]
         roots = tuple(dict.fromkeys([root, file.parent, *(package.parent for package in packages)]))
         in_project = cls(file, module_name(file, root) if depth else "", roots)
-        if len(roots) == 1:
+        if len(roots) == 1:  # the file is in no package
             return [in_project]
         script = cls(file, "", tuple(dict.fromkeys([file.parent, *roots])), is_plain_script=True)
         if prefers_package or _needs_package(ast.parse(file.read_bytes(), file)):

@@ -32,7 +32,7 @@ def is_missing(batch: Batch) -> bool:
 
 
 def count_samples(batch: Batch) -> int:
-    """Return the length of a batch's first tensor that is not empty. Without tensors, arrays and lists count."""
+    """Return the length of a batch's first tensor, or else of its first array or list. Empty ones are skipped."""
     if is_missing(batch):
         return 0
     fields = _sample_fields(batch)
@@ -41,7 +41,7 @@ def count_samples(batch: Batch) -> int:
             return 1  # only the task knows what its objects hold
         raise DataError(f"a batch must be a tuple or a dictionary, but is {batch!r:.80}")
     tensors = [field for field in fields if isinstance(field, Tensor)]
-    return next(filter(None, map(len, tensors or fields)), 0)
+    return next(filter(None, map(len, tensors + fields)), 0)
 
 
 def has_common_samples(batch: Batch) -> bool:

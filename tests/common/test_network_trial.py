@@ -7,6 +7,7 @@ import pytest
 import torch
 from support.own_code import in_own_folder, write  # noqa: F401 (a fixture)
 
+from benchmarks.common import network_outputs
 from benchmarks.cv import models
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.training import Recipe
@@ -159,3 +160,5 @@ def test_a_language_model_of_transformers_works_as_it_is(kind, capsys):
     model = OwnLanguageModel(recipe(), vocabulary=50, positions=16).make()
     assert model(torch.ones(2, 5, dtype=torch.int64)).shape == (2, 5, 50)
     assert not warnings(capsys)
+    network_outputs.exempt_methods(model.eval())  # as in an export
+    assert model.generate(torch.tensor([[3, 4]]), min_new_tokens=2, max_new_tokens=2).shape == (1, 4)

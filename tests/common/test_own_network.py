@@ -1,6 +1,7 @@
 """A user's network is imported, called and exported as its author wrote it."""
 
 import copy
+import json
 import pickle
 import random
 import runpy
@@ -168,6 +169,7 @@ def test_spare_logits_are_trained_but_not_predicted():
     assert "must return logits" in error_line(RecipeError, OwnLanguageModel(recipe(), 9, 16).make)
 
 
+@pytest.mark.costly
 def test_the_methods_of_an_exported_network_get_its_own_outputs():
     write({"net.py": PADDED})
     own = OwnLanguageModel(recipe(), vocabulary=7, positions=16)
@@ -271,13 +273,21 @@ def test_the_error_of_an_import_names_its_real_cause(top):
     assert "not_installed" in error_line(RecipeError, built, "zoo/net.py:Net")
 
 
-def test_a_stored_run_that_has_imported_from_a_package_does_so_again():
+@pytest.mark.parametrize("key", ["stored_run", "init_from"])
+def test_a_stored_run_imports_its_file_as_it_did(key, tmp_path):
     top = "try:\n    from .blocks import FACTOR\nexcept ImportError:\n    FACTOR = 1"
     write({"zoo/net.py": network(top=top), "zoo/blocks.py": THREE})
-    write({"run/export/loading.json": """{"file": "make_network = copies.module('zoo.net').Net"}"""})
     stored = recipe("zoo/net.py:Net")
-    stored.stored_run = Path("run")
-    assert factor(models.of_user(stored, classes=10, image_size=28, channels=1).build()) == 3
+    setattr(stored, key, Path("run"))
+    factors = {
+        built("zoo/net.py:Net")[0].loading_code(): 1,
+        "make_network = copies.module('zoo.net').Net": 3,  # 0.9.0
+        "make_network = runpy.run_path('net.py')['Net']": 1,  # 0.8.0
+    }
+    for code, expected in factors.items():
+        forget(tmp_path)
+        write({"run/export/loading.json": json.dumps({"file": code})})
+        assert factor(models.of_user(stored, classes=10, image_size=28, channels=1).build()) == expected
 
 
 @pytest.mark.parametrize("file", ["net.py", "outer.py"])
