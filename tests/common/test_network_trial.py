@@ -7,6 +7,7 @@ import pytest
 import torch
 from support.own_code import in_own_folder, write  # noqa: F401 (a fixture)
 
+from benchmarks.common import network_outputs
 from benchmarks.cv import models
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.training import Recipe
@@ -113,6 +114,14 @@ def test_weights_that_every_call_of_the_function_shares_are_left_alone():
     assert not model.head.weight.any()
 
 
+def test_a_second_network_with_the_layers_of_the_first_gets_a_warning(capsys):
+    own = network(init="self.body = BODY", top="BODY = nn.Linear(48, 8)")
+    own.make()
+    assert not warnings(capsys)
+    own.make()  # as after the trial on a GPU
+    assert "called twice" in warnings(capsys)[0]
+
+
 def test_a_network_that_can_be_built_only_once_still_trains(capsys):
     network(init="ONCE.pop()", top="ONCE = [1]").make()
     assert "was not checked" in capsys.readouterr().err
@@ -151,3 +160,5 @@ def test_a_language_model_of_transformers_works_as_it_is(kind, capsys):
     model = OwnLanguageModel(recipe(), vocabulary=50, positions=16).make()
     assert model(torch.ones(2, 5, dtype=torch.int64)).shape == (2, 5, 50)
     assert not warnings(capsys)
+    network_outputs.exempt_methods(model.eval())  # as in an export
+    assert model.generate(torch.tensor([[3, 4]]), min_new_tokens=2, max_new_tokens=2).shape == (1, 4)

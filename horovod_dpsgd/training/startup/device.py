@@ -89,7 +89,7 @@ def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
     needed = []
     kernels.configure(recipe.fast_kernels)
     node_of = () if recipe.stored_run else ranks.node_of
-    trial = partial(trial_step.least_accumulate, recipe, task, learners.size, node_of)
+    trial = partial(trial_step.least_accumulate, recipe, task, learners.size, node_of, learners.rank)
     failure = failure_of(lambda: needed.append(trial()), learners)
     if failure:
         if LACK_OF_MEMORY.search(failure) and not recipe.auto_accumulate:

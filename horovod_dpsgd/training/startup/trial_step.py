@@ -10,11 +10,12 @@ import torch
 from torch import nn
 
 from horovod_dpsgd.algorithms import ALGORITHMS
-from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
+from horovod_dpsgd.pytorch.batches import Batch, collected, count_samples, to_device
 from horovod_dpsgd.topology import Hierarchical
 from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import scored_batches
+from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.startup import batch_norm, seeded
 from horovod_dpsgd.training.task import Task
 
@@ -22,7 +23,7 @@ MARGIN = 0.1  # of the memory that a pass needs for a moment, for fragmentation 
 NCCL_BYTES = 500 * 10**6  # for a communicator, which a run of several ranks may create after the trial
 
 
-def least_accumulate(recipe: Recipe, task: Task, ranks: int, node_of: Sequence[int] = ()) -> int:
+def least_accumulate(recipe: Recipe, task: Task, ranks: int, node_of: Sequence[int] = (), rank: int = 0) -> int:
     """Return the least `accumulate` that the recipe allows and that fits. If there is none, raise what PyTorch does.
 
     Args:
@@ -37,8 +38,11 @@ def least_accumulate(recipe: Recipe, task: Task, ranks: int, node_of: Sequence[i
     copies = _copies_of_weights(settled, ranks)
     samples = recipe.batch_size // ranks
     _reserved = [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
-    batch = task.largest_batch(samples)
-    evaluate(model, task, shards=1 if recipe.eval_own else ranks)
+    batch = collected(task.largest_batch(samples))
+    if recipe.eval_own:
+        evaluate(model, task, shards=1)
+    else:
+        evaluate(model, task, shards=ranks, shard=rank)  # a task may keep the first shard that it is asked for
     most = samples if recipe.auto_accumulate else recipe.accumulate
     nccl_bytes = NCCL_BYTES if ranks > 1 else 0
     for accumulate in (parts for parts in range(recipe.accumulate, most) if samples % parts == 0):
@@ -65,10 +69,10 @@ def _copies_of_weights(recipe: Recipe, ranks: int) -> int:
 
 
 @torch.no_grad()
-def evaluate(model: nn.Module, task: Task, shards: int) -> None:
+def evaluate(model: nn.Module, task: Task, shards: int, shard: int = 0) -> None:
     """Score a batch. While a run scores the mean, the learner's own weights take the place of the gradients."""
     _own_weights = [torch.empty_like(p) for p in model.parameters() if p.requires_grad]
-    for batch in scored_batches(task, islice(task.shard_batches("heldout", 0, shards), 1), "cuda"):
+    for batch in scored_batches(task, islice(task.shard_batches("heldout", shard, shards), 1), "cuda"):
         task.score(model.eval(), batch)
 
 
@@ -78,9 +82,10 @@ def _step(
     """Run a step once to let cuDNN choose its kernels, once to measure its memory, and once with the margin."""
     if not count_samples(batch):
         return  # the task has left out these samples, so there is nothing to try
-    cuts = [task.micro_batches(batch, accumulate)]
-    if accumulate == 1 and type(task).micro_batches is not Task.micro_batches:
-        cuts.append(task.micro_batches(batch, 2))  # the task may cut other batches, even if it leaves this one whole
+    cutter = MicroBatches(task)
+    cuts = [cutter.cut(batch, accumulate)]
+    if accumulate == 1 and cutter.is_overridden:
+        cuts.append(cutter.cut(batch, 2))  # the task may cut other batches, even if it leaves this one whole
     steps = [[to_device(part, "cuda") for part in cut] for cut in cuts]
 
     def passes() -> None:
