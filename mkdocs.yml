@@ -18,6 +18,7 @@ nav:
       - Would DPSGD help?: docs/headroom.md
       - Examples: examples/README.md
   - Your own script:
+      - From Horovod to DPSGD: docs/horovod.md
       - From DDP to DPSGD: docs/ddp.md
       - Using DecentralizedOptimizer: docs/library.md
       - Trainer, accelerate, Lightning: docs/frameworks.md

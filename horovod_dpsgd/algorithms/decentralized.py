@@ -27,6 +27,7 @@ from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.gossip.transports import network_trial
+from horovod_dpsgd.job import horovodrun
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch.optimizers import without_learning_rate
@@ -69,6 +70,8 @@ class Decentralized(Adaptable):
     ) -> None:
         if settings.topology is None:
             raise ValueError(f"{self.name} needs a topology")
+        if learners.rank == 0:
+            horovodrun.warn_about_unused_flags()
         self.replica = replica or Replica(optimizer, model, learners)
         self.counterparts = replace(self.replica.counterparts, while_waiting=learners.while_waiting)
         self.topology, self.topology_name = settings.topology, settings.topology.name + self.replica.topology_suffix

@@ -79,7 +79,8 @@ class Whereabouts:
         collectives, steps: The collective calls, and the steps of a script's optimizers, that this learner has begun.
         of_job: The whereabouts of all processes, where these learners are only some of them.
         inspect_script: Returns what is known about the script. Any thread may call it.
-        noted_skip: This process's last skip. It and `inspect_script` are used only on `of_job`.
+        stall_hint: Returns a sentence on where else the script may be waiting, or None.
+        noted_skip: This process's last skip. It, `inspect_script` and `stall_hint` are used only on `of_job`.
     """
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
@@ -87,6 +88,7 @@ class Whereabouts:
         self.collectives = self.steps = 0
         self.of_job = self
         self.inspect_script: Callable[[], Script] = Script
+        self.stall_hint: Callable[[], str | None] = lambda: None
         self.noted_skip: Skip | None = None
         self._mailbox = mailbox
         self._hosts = hosts
@@ -165,6 +167,9 @@ class Whereabouts:
             if job._busy_at > start:
                 return f"{self.describe()}; {job._busy_notice}"
             advice = f". {UNEQUAL}" if self.steps and self._call == "step()" else ""
+            hint = job.stall_hint()
+            if hint:
+                advice += f". {hint}"
             return self.with_skips(f"{self.describe()}; {describe()}{advice}")
 
         try:

@@ -28,6 +28,10 @@ class Readback:
         self._copy = tensor.detach().to("cpu", non_blocking=tensor.is_cuda)
         self._copied = torch.cuda.current_stream(tensor.device).record_event() if tensor.is_cuda else None
 
+    def is_ready(self) -> bool:
+        """Return whether `result` would return at once."""
+        return self._copied is None or self._copied.query()
+
     def result(self) -> Tensor:
         if self._copied is not None and not self._copied.query():
             self._copied.synchronize()

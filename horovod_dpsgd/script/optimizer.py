@@ -5,8 +5,8 @@ from __future__ import annotations
 import inspect
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -29,8 +29,8 @@ from horovod_dpsgd.job.signals import Minutes
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.combined import CombinedOptimizer, members_of
-from horovod_dpsgd.pytorch.state import is_called_by_dcp
-from horovod_dpsgd.script import choice, lifetime, mean
+from horovod_dpsgd.pytorch.state import is_called_by, is_called_by_dcp
+from horovod_dpsgd.script import choice, horovod_compat, lifetime, mean
 from horovod_dpsgd.script.checkpoints.checkpoint import Checkpoint
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments, warn_if_merged
 from horovod_dpsgd.script.elastic import run as elastic_run
@@ -57,6 +57,9 @@ class DecentralizedOptimizer(Wrapper):
 
     The constructor and `step()` are collective: every learner must call them, in the same order.
 
+    The arguments from `named_parameters` on are those of `hvd.DistributedOptimizer`, so that a Horovod script can keep
+    them. Other scripts need none of them.
+
     Args:
         optimizer: The optimizer to wrap, or a list of optimizers with different parameters, such as `[muon, adamw]`,
             which `step()` then steps in turn. Only their parameters are exchanged.
@@ -70,7 +73,8 @@ class DecentralizedOptimizer(Wrapper):
         compression: A number N, such as 64, makes each exchange send at most 1/N of the weights' float32 size. With
             `"bfloat16"`, all weights are sent, rounded. With `"auto"`, which needs `asynchronous`, each pair sends what
             its link carries in about a step. With `"hierarchical"` it must be a number N: the learners of a host
-            average all weights, and hosts exchange 1/N of them.
+            average all weights, and hosts exchange 1/N of them. `hvd.Compression.fp16` stands for `"bfloat16"`, and
+            `hvd.Compression.none` for `"none"`.
         local_steps: The number of steps per exchange. Nothing is sent in between.
         mixing_strength: The fraction of the way that the weights move to the average, or a function of the step.
         mix_after_update: Update first and average afterwards. The exchange then does not overlap with the computation.
@@ -94,10 +98,19 @@ class DecentralizedOptimizer(Wrapper):
         slow_momentum: Spread most of each update over many steps, so that learners drift apart less. It helps runs of
             a thousand steps or more, and harms short ones. It needs `rescale_updates=True`, PyTorch's Adam or AdamW,
             and two more bytes of memory for each weight.
+        named_parameters: Ignored. The names come from `model`.
+        backward_passes_per_step: Ignored. Any number of backward passes can precede a step, and their gradients add up.
+        op: `hvd.Average` or `None`. Other reductions have no meaning for weights.
+        gradient_predivide_factor: Ignored. It only changes how Horovod's average of the gradients is rounded.
+        num_groups: Ignored, like `groups`.
+        groups: Ignored. There is no all-reduce whose gradients could be grouped.
+        sparse_as_dense: Ignored. Sparse gradients work without it.
+        process_set: `hvd.global_process_set` or `None`. All ranks of the job train one model.
 
     Raises:
         ValueError: If an argument is invalid, the learners' models or topologies differ, the model or optimizer
             communicates between ranks itself, or `rescale_updates` or `slow_momentum` does not support the optimizer.
+            Also if the script has started Horovod with other ranks than the job's.
         MachineError: If the learners cannot connect, or `asynchronous` lacks MPI or shared memory.
     """
 
@@ -108,7 +121,7 @@ class DecentralizedOptimizer(Wrapper):
         topology: str | topology.Topology = "matching",
         seed: int = 0,
         stall_timeout: float = STALL_TIMEOUT,
-        compression: Compression = "none",
+        compression: Compression | type = "none",
         local_steps: int = 1,
         mixing_strength: float | Callable[[int], float] = 1.0,
         mix_after_update: bool = False,
@@ -121,10 +134,27 @@ class DecentralizedOptimizer(Wrapper):
         ranks_per_learner: subgroups.RanksPerLearner = None,
         local_checkpoints: bool = False,
         slow_momentum: bool = False,
+        *,
+        named_parameters: Iterable[tuple[str, torch.Tensor]] | None = None,
+        backward_passes_per_step: int = 1,
+        op: int | None = None,
+        gradient_predivide_factor: float = 1.0,
+        num_groups: int = 0,
+        groups: int | Sequence[Sequence[torch.Tensor]] | None = None,
+        sparse_as_dense: bool = False,
+        process_set: Any = None,
     ) -> None:
         # Check the options before connecting, which waits for all other ranks.
+        horovod_compat.check_reduction(op, process_set)
+        horovod_compat.check_size(processes.environment_size())  # ranks outside Horovod's group may never connect
         mixing = Mixing(
-            compression, local_steps, mixing_strength, mixing_delay, mix_after_update, outer_lr, outer_momentum
+            horovod_compat.translate_compression(compression),
+            local_steps,
+            mixing_strength,
+            mixing_delay,
+            mix_after_update,
+            outer_lr,
+            outer_momentum,
         )
         is_elastic = processes.is_elastic()
         if is_elastic:  # its launcher decides which ranks form a learner
@@ -139,6 +169,8 @@ class DecentralizedOptimizer(Wrapper):
         _check_options(why_refused, rescale_updates, slow_momentum)
 
         job = replace(connecting.connect_any(), stall_timeout=stall_timeout)
+        horovod_compat.check_job(job)
+        job.whereabouts.stall_hint = horovod_compat.stall_hint
         if is_elastic:
             _check_elastic_options(why_refused)
         optimizer, is_sharded = _combine(optimizer, model, may_be_sharded=has_mesh or is_elastic)
@@ -172,6 +204,7 @@ class DecentralizedOptimizer(Wrapper):
         may_communicate = is_elastic or replica.is_sharded or job.size == 1 or kind == "ssgd"
         self._updates = LocalUpdates(optimizer, is_trusted=may_communicate or is_of_pytorch(optimizer))
         self.has_overflowed = False  # in the last step, under GradScaler
+        self._horovod_may_step = False
 
     @never_compiled
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
@@ -183,6 +216,10 @@ class DecentralizedOptimizer(Wrapper):
             return self._step_with_closure(closure, *args, **kwargs)
         if closure is not None or args:  # the wrapped optimizer's first argument may be something else
             args = (closure, *args)
+        if self._horovod_may_step:
+            self._horovod_may_step = False
+            if is_called_by(horovod_compat.BROADCASTS):
+                return self._broadcast_for_horovod()
         if not getattr(self, "state", None) and is_called_by_dcp():
             # torch.distributed.checkpoint steps a new optimizer only to make it create its state.
             return self.optimizer.step()
@@ -252,6 +289,17 @@ class DecentralizedOptimizer(Wrapper):
         participant.note_gradients_used()
         return loss
 
+    def _broadcast_for_horovod(self) -> None:
+        """Do the work of `hvd.broadcast_optimizer_state`. Collective.
+
+        That function calls `step()` on the ranks whose state is empty, which after a resume are all but rank 0. It also
+        knows nothing of the step count and the rest of our state. So `state_dict` shows it an empty state on every
+        rank. It then calls `step()` on all of them, which leads here, and finds nothing to send afterwards.
+        """
+        self.optimizer.zero_grad()  # Horovod has given every parameter a gradient
+        with self._inside("hvd.broadcast_optimizer_state()"):
+            self.participant.broadcast_optimizer_state()
+
     @never_compiled
     def zero_grad(self, set_to_none: bool = True) -> None:
         """Reset the gradients, with `set_to_none` as in PyTorch."""
@@ -284,6 +332,22 @@ class DecentralizedOptimizer(Wrapper):
         It is for `ranks_per_learner` with a model that has no DDP. The next backward pass outside the block averages.
         """
         return self.participant.replica.no_sync()
+
+    def synchronize(self, *args: Any, **kwargs: Any) -> Any:
+        """Do nothing, for scripts that wait for Horovod's all-reduce here. Each learner keeps its own gradients.
+
+        If the wrapped optimizer has a method of this name, it is called with `*args` and `**kwargs`.
+        """
+        if hasattr(self.optimizer, "synchronize"):
+            return self.optimizer.synchronize(*args, **kwargs)
+        return None
+
+    def skip_synchronize(self) -> AbstractContextManager[None]:
+        """Return a context manager that does nothing, for Horovod scripts. Inside it `step()` averages as usual."""
+        return nullcontext()
+
+    def set_backward_passes_per_step(self, passes: int) -> None:
+        """Do nothing, for Horovod scripts. The number of `passes` can change from step to step without notice."""
 
     def join(self) -> None:
         """Keep averaging with the learners that still have batches, and return when all are done. Collective.
@@ -455,6 +519,9 @@ class DecentralizedOptimizer(Wrapper):
         """
         participant = self.participant
         participant.replica.refresh()
+        if is_called_by(horovod_compat.BROADCASTS):  # see `_broadcast_for_horovod`
+            self._horovod_may_step = True
+            return {"state": {}, "param_groups": []}
         if not is_called_by_dcp():
             return self._run.state_for_script()
 

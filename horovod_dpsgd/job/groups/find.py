@@ -15,6 +15,7 @@ import re
 from collections.abc import Mapping
 
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job import horovodrun
 from horovod_dpsgd.job.groups import mpi, torch_distributed
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.groups.group import Group
@@ -30,6 +31,7 @@ def find() -> Group:
         return group
     if _has_rendezvous():
         return torch_distributed.everyone()
+    horovodrun.refuse_gloo()
     reason = processes.why_alone()
     if reason:
         raise MachineError(reason)

@@ -11,7 +11,9 @@ from horovod_dpsgd.script.checks.drift import DriftCheck
 from horovod_dpsgd.script.checks.erased_averages import ErasedAverageCheck
 from horovod_dpsgd.script.checks.partners import PartnerCheck, ReportedPartnerCheck
 from horovod_dpsgd.script.checks.unaveraged import UnaveragedCheck
+from horovod_dpsgd.script.checks.unlike_data import UnlikeDataCheck, can_check
 from horovod_dpsgd.script.observer import StepObserver
+from horovod_dpsgd.script.step.uneven_inputs import UnevenInputs
 
 
 class RuntimeChecks:
@@ -19,7 +21,7 @@ class RuntimeChecks:
 
     Args:
         exchanged: Returns the parameters of all optimizers.
-        refuse: Raises ValueError with a message, on all learners.
+        peers: The messages to and from the other learners.
         is_first: Whether the model has no other optimizer yet. Only the first warns about the model as a whole.
         job_rank: The rank among all processes. With a sharded model, each group of replicas has a learner 0.
     """
@@ -28,7 +30,7 @@ class RuntimeChecks:
         self,
         algorithm: Adaptable,
         exchanged: Callable[[], Iterable[Tensor]],
-        refuse: Callable[[str], None],
+        peers: UnevenInputs,
         is_first: bool,
         job_rank: int,
     ) -> None:
@@ -39,10 +41,12 @@ class RuntimeChecks:
         self.unaveraged = UnaveragedCheck(algorithm, exchanged)
         self.observers: list[StepObserver] = [AfterFirstStep(self.unaveraged.find_unexchanged)]
         if isinstance(algorithm, Decentralized):
-            self.observers += [self.partners, ErasedAverageCheck(algorithm, refuse)]
+            self.observers += [self.partners, ErasedAverageCheck(algorithm, peers.refuse)]
             self.observers.append(DriftCheck(algorithm, exchanged, is_first))
             if is_first and job_rank == algorithm.replica.rank == 0 and algorithm.learners.size > 1:
                 self.observers.append(AfterFirstStep(algorithm.suggest_rescaling))
+                if algorithm.counterparts.rank == 0 and can_check(algorithm):
+                    self.observers.append(UnlikeDataCheck(algorithm, peers.has_idle_peers))
 
 
 class AfterFirstStep(StepObserver):

@@ -25,12 +25,14 @@ class ModelUsage:
         outermost: The model, or the DistributedDataParallel around it.
         steps: The steps taken in this process.
         checkpoint_at: The value of `steps` when the script last took the optimizer's state.
+        has_evaluated: Whether a forward pass outside `averaged()` has run in evaluation mode, or without gradients.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, before_training: Callable[[bool], None]) -> None:
         self.outermost = model
         self._before_training = before_training
         self.steps = self.checkpoint_at = self._evaluated_at = self._maybe_used_at = 0
+        self.has_evaluated = False
         self.on_inputs: Callable[[object], None] = lambda _inputs: None  # gets those of each training pass
         self._algorithm = algorithm
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
@@ -90,7 +92,9 @@ class ModelUsage:
             self._has_trained = True
             self.on_inputs(inputs)
             self._before_training(isinstance(around, ddp.Unsynchronized) and around.would_synchronize)
-        elif self._model.training or torch.is_grad_enabled():
+            return
+        self.has_evaluated = True
+        if self._model.training or torch.is_grad_enabled():
             self._note_possible_use()
         else:
             if self.steps >= self._evaluated_at + MIN_EVAL_INTERVAL and not self._has_averaged:

@@ -215,7 +215,9 @@ class StateSync:
         )
         if shares_state:
             for peer in everyone:
-                if not first.loaded or (peer.loaded and peer.saved_by != first.saved_by):
+                is_same = first.loaded and peer.saved_by == first.saved_by
+                is_sent_by_first = peer.saved_by == first.name and peer.step == 0  # as by `hvd.broadcast_object`
+                if peer.loaded and not (is_same or is_sent_by_first):
                     raise ValueError(f"the state of {peer.saved_by or 'a plain optimizer'} was given to {peer.name}")
             self.progress.load_state_dict(first.progress or {})
             if isinstance(algorithm, Decentralized):

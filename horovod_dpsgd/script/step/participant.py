@@ -25,6 +25,7 @@ from horovod_dpsgd.job.whereabouts import Script
 from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script.checks import RuntimeChecks
+from horovod_dpsgd.script.checks.early_evaluation import EarlyEvaluationCheck
 from horovod_dpsgd.script.checks.frozen_base import FrozenBase
 from horovod_dpsgd.script.checks.model_hooks import ModelUsage
 from horovod_dpsgd.script.observer import StepObserver
@@ -87,7 +88,8 @@ class Participant:
         is_first = not self.of_model()  # of the model's optimizers
         if not is_first:
             self.usage.may_warn = False  # one warning for a model is enough
-        self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.uneven_inputs.refuse, is_first, job.rank)
+        self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.uneven_inputs, is_first, job.rank)
+        self._early_evaluation = EarlyEvaluationCheck(algorithm, self.usage, is_first)
         self.observers: list[StepObserver] = list(self.checks.observers)
         if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
             self.observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
@@ -176,6 +178,7 @@ class Participant:
         # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained.
         with torch.inference_mode(False):
             kept_by_parameters = self.take_new_parameters()  # a loaded state may concern them, too
+            self._early_evaluation.compare()
             kept_by_state = self.state_sync.reach()
             self.state_sync.saved_weights.begin()
             if self.algorithm.masters.of:  # a loaded state may have replaced the copies
@@ -186,6 +189,12 @@ class Participant:
         for other in self.of_model():
             other.state_sync.weights_may_differ = True
         return kept_by_state and kept_by_parameters
+
+    def broadcast_optimizer_state(self) -> None:
+        """Give all ranks rank 0's optimizer state, and the rest of a checkpoint if it has loaded one. Collective."""
+        self.state_sync.is_reached = False  # during training, the others do not know that rank 0 has loaded a state
+        self.sync_initial_state()
+        broadcast_state(self.algorithm)
 
     def take_new_parameters(self) -> bool:
         """Exchange parameters that the script has added or unfrozen. Return whether this learner kept its weights."""
@@ -450,6 +459,7 @@ class Participant:
                 for observer in self.observers:
                     observer.finish()
             if together:
+                self._early_evaluation.compare()  # for a script that only evaluates
                 self.algorithm.close()
                 for part in (self.uneven_inputs, self.timing, self.callers, self.skips.reports):
                     part.close()

@@ -44,6 +44,10 @@ class UnevenInputs:
                     self._mailbox.send((False, steps), rank)
                     self._joined[rank] = steps
 
+    def has_idle_peers(self) -> bool:
+        """Return whether another learner is known to have run out of batches."""
+        return bool(self._joined)
+
     def join(self) -> Iterator[list[int]]:
         """Yield the most steps that a learner has begun, whenever this one is behind; end when all have joined."""
         others = set(range(self.learners.size)) - {self.learners.rank}

@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import pytest
 import torch
-from ordinary.common import learners, train, warnings, wrap
+from ordinary.common import are_equal_everywhere, learners, train, warnings, wrap
 from torch import nn
 
 import horovod_dpsgd as dpsgd
@@ -100,3 +100,41 @@ def check_a_state_that_is_mixed_from_several_learners_is_named() -> None:
         optimizer.load_state_dict(state)
     assert ["mixes the states of learners" in line for line in lines] == [True] * (learners.rank > 0)
     optimizer.close()
+
+
+def check_an_evaluation_before_rank_0s_checkpoint_has_arrived_is_named() -> None:
+    for loading_ranks, inside, steps, is_wrong in (
+        ([0], False, 2, True),
+        ([0], False, 0, True),
+        ([0], True, 2, False),
+        (range(learners.size), False, 2, False),
+    ):
+        model = problems.model()
+        optimizer = wrap(model)
+        if learners.rank in loading_ranks:
+            model.load_state_dict({"last.bias": torch.ones(3)}, strict=False)
+        with warnings() as lines:
+            with optimizer.averaged() if inside else nullcontext():
+                evaluate(model)
+                assert are_equal_everywhere(model.last.bias) != is_wrong
+            for step in range(steps):
+                train(model, optimizer, step)
+            optimizer.close()
+        assert ["rank 1 has evaluated" in line for line in lines] == [True] * (is_wrong and learners.rank == 0), lines
+
+
+def check_ranks_with_different_classes_are_named() -> None:
+    for is_sorted, options in ((False, {}), (True, {}), (True, {"mix_after_update": True})):
+        problems.seed(0)
+        model = nn.Linear(6, 3).double()
+        optimizer = wrap(model, **options)
+        with warnings() as lines:
+            for step in range(160):
+                inputs, classes = problems.batch(step, learners.rank)
+                if is_sorted:
+                    classes.fill_(learners.rank)
+                optimizer.zero_grad()
+                problems.loss(model, (inputs, classes)).backward()
+                optimizer.step()
+            optimizer.close()
+        assert ["data seem to differ" in line for line in lines] == [True] * (is_sorted and learners.rank == 0), lines
