@@ -11,8 +11,8 @@ from horovod_dpsgd.job.learners import Learners
 
 BROADCASTS = "horovod.torch.functions"  # the module of `hvd.broadcast_optimizer_state`
 STALL_HINT = (
-    "A likely cause is a rank that waits in a collective call of Horovod, such as hvd.allreduce() or hvd.join(): all "
-    "ranks must make these between the same steps (docs/horovod.md)"
+    "Unless a rank is just slow, it probably waits in a collective call of Horovod, such as hvd.allreduce() or "
+    "hvd.join(): all ranks must make these between the same steps (docs/horovod.md)"
 )
 
 
