@@ -38,12 +38,16 @@ class Sample:
 
     def read(self) -> Tensor:
         """Return a copy of the numbers, on the tensors' device, with 0 for those that are infinite."""
+        return self.copy().nan_to_num_(torch.nan, 0.0, 0.0)
+
+    def copy(self) -> Tensor:
+        """Return a copy of the numbers as they are, which takes one kernel on a GPU."""
         memory = [t.data_ptr() for t in self.tensors]
         if memory != self._memory:
             self._views = [view(t) for t in self.tensors]
             self._memory = memory
             self.sizes = [len(part) for part in self._views]
-        return torch.cat(self._views).nan_to_num_(torch.nan, 0.0, 0.0)
+        return torch.cat(self._views)
 
     def norms(self, numbers: Tensor) -> Tensor:
         """Return the norm of each tensor's part of `numbers` [..., sum(sizes)], which must be in host memory."""

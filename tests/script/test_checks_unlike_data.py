@@ -23,14 +23,14 @@ def run(steps, pull=0.0, momentum=0.9, strength=1.0, has_idle_peers=False):
     )
     check = unlike_data.UnlikeDataCheck(algorithm, lambda: has_idle_peers)
     check.note_new_exchange()
-    check._sample = Mock(read=Mock(side_effect=distance.clone))
+    check._sample = Mock(copy=Mock(side_effect=distance.clone))
     for gradient in torch.randn(steps, 32, generator=noise) + pull:
         check.before_average()
         distance *= 1 - strength / 2
         check.before_update()
         distance -= velocity.mul_(momentum).add_(gradient)
         check.end_step()
-    return check._sample.read.call_count
+    return check._sample.copy.call_count
 
 
 @pytest.mark.parametrize(("steps", "warnings"), [(159, 0), (160, 1), (800, 1)])

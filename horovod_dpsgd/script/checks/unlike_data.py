@@ -23,6 +23,7 @@ WINDOW = 20  # exchanges whose moves are added up, at least
 WINDOWS = 8  # in one measurement
 LAG = 3  # windows between two sums that are compared. Momentum makes closer ones similar for any data
 THRESHOLD = 0.5  # for the mean cosine between such sums
+MAX_EXCHANGES = 2000  # a longer measurement is given up, which limits its samples to 8 MB
 MAX_TENSORS = 16  # that are sampled, so that the cost does not grow with the model
 MIN_MOVED = 8  # weights: fewer can keep their direction by chance
 
@@ -72,8 +73,10 @@ class UnlikeDataCheck(StepObserver):
         self._reset()
 
     def _reset(self) -> None:
-        self._unmixed: Tensor | None = None  # the sample before the current average
-        self._sums: list[Tensor] = []
+        # The samples around each average. They are added up only at the end, so that a step just copies them.
+        self._before: list[Tensor] = []
+        self._after: list[Tensor] = []
+        self._window_starts: list[int] = []  # indices into these lists
         self._left_in_window = 0.0  # exchanges
 
     def before_average(self) -> None:
@@ -83,29 +86,38 @@ class UnlikeDataCheck(StepObserver):
         if self._has_idle_peers():
             self._reset()
             return
-        self._unmixed = self._sample.read()
         if self._left_in_window <= 0:
-            self._sums.append(torch.zeros_like(self._unmixed, dtype=torch.float32))
+            self._window_starts.append(len(self._before))
             self._left_in_window = _window_length(algorithm)
         self._left_in_window -= algorithm.topology.strength(algorithm.step)  # weak averages take longer to undo noise
+        self._after_average()  # if an exception has cut the last step short
+        self._before.append(self._sample.copy())
 
     def before_update(self) -> None:
-        self._add_move()
+        self._after_average()
 
     def end_step(self) -> None:
-        self._add_move()  # if the average has followed the update, or there was no update
+        self._after_average()  # if the average has followed the update, or there was no update
         self._steps += 1
-        if len(self._sums) == WINDOWS and self._left_in_window <= 0:
-            self._measured = Readback(torch.stack(self._sums))
+        is_complete = len(self._window_starts) == WINDOWS and self._left_in_window <= 0
+        if is_complete:
+            self._measured = Readback(self._sums_of_moves())
+        if is_complete or len(self._before) >= MAX_EXCHANGES:
             self._next_start = max(self._steps, 4 * self._next_start)
             self._reset()
         if self._measured and self._measured.is_ready():
             self.finish()
 
-    def _add_move(self) -> None:
-        if self._unmixed is not None:
-            self._sums[-1] += self._sample.read().sub_(self._unmixed)
-            self._unmixed = None
+    def _after_average(self) -> None:
+        if len(self._after) < len(self._before):
+            self._after.append(self._sample.copy())
+
+    def _sums_of_moves(self) -> Tensor:
+        """Return how far the averages of each window have moved the sampled weights: [WINDOWS, weights]."""
+        moves = torch.stack(self._after) - torch.stack(self._before)
+        moves = moves.float().nan_to_num_(0.0, 0.0, 0.0)  # weights may be infinite, as in a mask
+        windows = moves.tensor_split(self._window_starts[1:])
+        return torch.stack([window.sum(0) for window in windows])
 
     def finish(self) -> None:
         measured = self._measured
