@@ -13,7 +13,6 @@ from horovod_dpsgd.script.checks.partners import PartnerCheck, ReportedPartnerCh
 from horovod_dpsgd.script.checks.unaveraged import UnaveragedCheck
 from horovod_dpsgd.script.checks.unlike_data import UnlikeDataCheck, can_check
 from horovod_dpsgd.script.observer import StepObserver
-from horovod_dpsgd.script.step.uneven_inputs import UnevenInputs
 
 
 class RuntimeChecks:
@@ -21,7 +20,8 @@ class RuntimeChecks:
 
     Args:
         exchanged: Returns the parameters of all optimizers.
-        peers: The messages to and from the other learners.
+        refuse: Raises ValueError with a message, on all learners.
+        has_idle_peers: Returns whether other learners have run out of batches.
         is_first: Whether the model has no other optimizer yet. Only the first warns about the model as a whole.
         job_rank: The rank among all processes. With a sharded model, each group of replicas has a learner 0.
     """
@@ -30,7 +30,8 @@ class RuntimeChecks:
         self,
         algorithm: Adaptable,
         exchanged: Callable[[], Iterable[Tensor]],
-        peers: UnevenInputs,
+        refuse: Callable[[str], None],
+        has_idle_peers: Callable[[], bool],
         is_first: bool,
         job_rank: int,
     ) -> None:
@@ -41,12 +42,12 @@ class RuntimeChecks:
         self.unaveraged = UnaveragedCheck(algorithm, exchanged)
         self.observers: list[StepObserver] = [AfterFirstStep(self.unaveraged.find_unexchanged)]
         if isinstance(algorithm, Decentralized):
-            self.observers += [self.partners, ErasedAverageCheck(algorithm, peers.refuse)]
+            self.observers += [self.partners, ErasedAverageCheck(algorithm, refuse)]
             self.observers.append(DriftCheck(algorithm, exchanged, is_first))
             if is_first and job_rank == algorithm.replica.rank == 0 and algorithm.learners.size > 1:
                 self.observers.append(AfterFirstStep(algorithm.suggest_rescaling))
                 if algorithm.counterparts.rank == 0 and can_check(algorithm):
-                    self.observers.append(UnlikeDataCheck(algorithm, peers.has_idle_peers))
+                    self.observers.append(UnlikeDataCheck(algorithm, has_idle_peers))
 
 
 class AfterFirstStep(StepObserver):

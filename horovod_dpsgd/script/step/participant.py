@@ -88,7 +88,14 @@ class Participant:
         is_first = not self.of_model()  # of the model's optimizers
         if not is_first:
             self.usage.may_warn = False  # one warning for a model is enough
-        self.checks = RuntimeChecks(algorithm, partial(_exchanged, job), self.uneven_inputs, is_first, job.rank)
+        self.checks = RuntimeChecks(
+            algorithm,
+            partial(_exchanged, job),
+            self.uneven_inputs.refuse,
+            self.uneven_inputs.has_idle_peers,
+            is_first,
+            job.rank,
+        )
         self._early_evaluation = EarlyEvaluationCheck(algorithm, self.usage, is_first)
         self.observers: list[StepObserver] = list(self.checks.observers)
         if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
