@@ -11,6 +11,7 @@ from horovod_dpsgd.script.checks.drift import DriftCheck
 from horovod_dpsgd.script.checks.erased_averages import ErasedAverageCheck
 from horovod_dpsgd.script.checks.partners import PartnerCheck, ReportedPartnerCheck
 from horovod_dpsgd.script.checks.unaveraged import UnaveragedCheck
+from horovod_dpsgd.script.checks.unlike_data import UnlikeDataCheck, can_check
 from horovod_dpsgd.script.observer import StepObserver
 
 
@@ -20,6 +21,7 @@ class RuntimeChecks:
     Args:
         exchanged: Returns the parameters of all optimizers.
         refuse: Raises ValueError with a message, on all learners.
+        has_idle_peers: Returns whether other learners have run out of batches.
         is_first: Whether the model has no other optimizer yet. Only the first warns about the model as a whole.
         job_rank: The rank among all processes. With a sharded model, each group of replicas has a learner 0.
     """
@@ -29,6 +31,7 @@ class RuntimeChecks:
         algorithm: Adaptable,
         exchanged: Callable[[], Iterable[Tensor]],
         refuse: Callable[[str], None],
+        has_idle_peers: Callable[[], bool],
         is_first: bool,
         job_rank: int,
     ) -> None:
@@ -43,6 +46,8 @@ class RuntimeChecks:
             self.observers.append(DriftCheck(algorithm, exchanged, is_first))
             if is_first and job_rank == algorithm.replica.rank == 0 and algorithm.learners.size > 1:
                 self.observers.append(AfterFirstStep(algorithm.suggest_rescaling))
+                if algorithm.counterparts.rank == 0 and can_check(algorithm):
+                    self.observers.append(UnlikeDataCheck(algorithm, has_idle_peers))
 
 
 class AfterFirstStep(StepObserver):
