@@ -83,6 +83,14 @@ def test_under_mpirun_a_learners_ranks_use_nccl_and_learners_put(mpirun):
     assert cost["to_host"] == pytest.approx(1, abs=0.01) and cost["sent"] == pytest.approx(1, abs=0.01), cost
 
 
+def test_of_a_host_as_one_learner_only_the_compressed_messages_reach_host_memory(mpirun):
+    done = mpirun(4, GPU_PROGRAMS / "host_costs.py", "--nodes", "0011", "--compression", 16)
+    cost = json.loads(done.stdout)
+    assert cost["sent"] == pytest.approx(1 / 16, rel=0.05), cost
+    assert cost["to_host"] < 1 / 4, cost  # with the rescaler's statistics, which are large beside such small tensors
+    assert cost["nccl_kernels"] <= 10 and cost["waits"] + cost["polls"] <= 4, cost
+
+
 def test_hierarchical_averages_by_nccl_and_only_the_share_that_crosses_reaches_the_host(mpirun):
     done = mpirun(4, GPU_PROGRAMS / "host_costs.py", "--nodes", "0011", "--hierarchical")
     cost = json.loads(done.stdout)

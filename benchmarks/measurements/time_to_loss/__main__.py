@@ -27,7 +27,7 @@ PROGRAM = "python -m benchmarks.measurements.time_to_loss"
 HOROVOD_STEPS = {2: 240, 4: 170, 8: 130}  # by the multiple of the batch
 DPSGD_STEPS = {2: 400, 8: 560}  # by the number of hosts
 TUNED_COMPRESSION = 16  # the other values take its settings
-COMPRESSIONS = (8, 16, 32)
+COMPRESSIONS = {2: (8, 16, 32), 8: (8, 16)}  # by the number of hosts
 
 
 def find_steps(seeds: int, loss: Loss) -> tuple[list[Method], dict[int, Method]]:
@@ -50,7 +50,7 @@ def find_steps(seeds: int, loss: Loss) -> tuple[list[Method], dict[int, Method]]
     for hosts, steps in DPSGD_STEPS.items():
         guess = replace(BASELINE, method="compressed", learners=hosts, compression=TUNED_COMPRESSION, steps=steps)
         tuned = search(guess, loss)
-        for compression in COMPRESSIONS:
+        for compression in COMPRESSIONS[hosts]:
             found = Steps(replace(tuned.run, compression=compression), tuned.slope)
             multiples = measure(f"DPSGD, {hosts} hosts, compression={compression}", found)
             if compression == HOST_COMPRESSION:

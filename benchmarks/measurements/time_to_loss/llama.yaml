@@ -4,7 +4,7 @@ task: text
 model: benchmarks/measurements/time_to_loss/network.py:SleepingLlama
 model_options:
   width: 32
-  seconds_per_sequence: 0.016
+  seconds_per_sequence: 0.01
 data_version: 1             # the tokens of the simulated runs
 data_options:
   block_size: 32
