@@ -87,8 +87,9 @@ def test_of_a_host_as_one_learner_only_the_compressed_messages_reach_host_memory
     done = mpirun(4, GPU_PROGRAMS / "host_costs.py", "--nodes", "0011", "--compression", 16)
     cost = json.loads(done.stdout)
     assert cost["sent"] == pytest.approx(1 / 16, rel=0.05), cost
-    assert cost["to_host"] < 1 / 4, cost  # with the rescaler's statistics, which are large beside such small tensors
-    assert cost["nccl_kernels"] <= 10 and cost["waits"] + cost["polls"] <= 4, cost
+    assert cost["to_host"] < 1 / 8, cost  # with the rescaler's statistics, which are large beside such small tensors
+    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 500, cost
+    assert cost["waits"] + cost["polls"] <= 4.25, cost  # the rescaler reads its statistics in one of the four steps
 
 
 def test_hierarchical_averages_by_nccl_and_only_the_share_that_crosses_reaches_the_host(mpirun):

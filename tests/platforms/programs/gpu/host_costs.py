@@ -33,6 +33,7 @@ model = torch.nn.ParameterList(torch.empty(64, 64, device="cuda") for _ in range
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 if args.compression:
     optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+    torch.fft.fft = torch.fft.ifft = lambda rows, **_: rows.clone()  # cuFFT does not run on the stand-in
 if args.hierarchical:
     graph = topology.Hierarchical(learners.size, node_of=learners.node_of)
     algorithm = DPSGD(optimizer, model, learners, Settings.of(graph, Mixing(4)))
