@@ -4,7 +4,7 @@ Random pairs send a model for each pair that spans two hosts: more than four fro
 mean inside each host, of which a quarter crosses in each step, sends less than any all-reduce. It also keeps a learner
 on each rank, which is what makes DPSGD stable at large learning rates. results/two-hosts has the measurements.
 
-Adam has no such stability to lose. It needs far fewer steps if each host is one learner, as results/time-to-loss shows.
+Adam has no such stability to lose. It needs fewer steps with fewer learners, so each host should be one learner.
 That makes `backward()` collective among a host's ranks, so only the training programs choose it by themselves (see
 `training.config.topology_choice`). A script gets a hint.
 """

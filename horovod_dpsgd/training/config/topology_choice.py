@@ -47,7 +47,7 @@ def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, A
 
     if recipe.compression == "none":
         return {"topology": Hierarchical.name, "compression": auto_topology.COMPRESSION}
-    # In random pairs every rank sends a message, so a mild compression would make a host send more than none does
+    # In random pairs every rank sends a message, so with a mild compression a host would send more than by default
     if not isinstance(recipe.compression, str) and recipe.compression / ranks_per_host < auto_topology.COMPRESSION:
         return {"topology": Hierarchical.name}
     return {}
