@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.installed import require
@@ -72,17 +72,20 @@ def _check_is_no_adapter(name: str) -> None:
 
 def read_model(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
     """Load a model, and note in `new_weights` which weights its files lack, as many lack BERT's pooler."""
-    if "USE_HUB_KERNELS" not in os.environ:
-        # On a GPU, transformers 5 would download and run kernels of the hub, and fail on a host that cannot reach it
-        options["use_kernels"] = False
+    options |= _without_hub_kernels()
     model, report = read(kind, name, may_fetch, output_loading_info=True, **options)
     model.new_weights = set(report["missing_keys"])
     return model
 
 
+def _without_hub_kernels() -> dict[str, bool]:
+    """On a GPU, transformers 5 would download and run kernels of the hub, and fail on a host that cannot reach it."""
+    return {} if "USE_HUB_KERNELS" in os.environ else {"use_kernels": False}
+
+
 def save_config(model: nn.Module, config: PretrainedConfig, folder: Path) -> dict[str, str]:
     """Write the config.json of a whole model. Return the names of its exported weights, as `Task.save_config` does."""
-    config.architectures = [type(model).__name__]
+    config.architectures = [type(model).__name__.removeprefix("FSDP")]  # sharding puts it into a subclass
     config.save_pretrained(folder)
     tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
     return {key: key for key in model.state_dict() if key not in tied}
@@ -101,6 +104,23 @@ def saved_model(kind: str, folder: Path) -> nn.Module:
     config = saved_config(folder)
     try:
         return getattr(library(), kind).from_config(config, dtype=torch.float32, trust_remote_code=False).float()
+    except LIBRARY_ERRORS as error:
+        raise RecipeError(f"transformers cannot make the model of {folder}: {error}") from error
+
+
+def saved_language_model(folder: Path, weights: dict[str, Tensor]) -> nn.Module:
+    """Like `saved_model`, but the model takes over the memory of `weights`, so that no second copy exists.
+
+    transformers may rename keys as if they came from a file. So load the weights again, strictly, which copies only
+    those that it has not taken over.
+    """
+    config = saved_config(folder)
+    try:
+        with torch.device("meta"):  # the Auto class may choose a part of the configuration
+            empty = library().AutoModelForCausalLM.from_config(config, trust_remote_code=False)
+        with only_errors():
+            options = {"config": empty.config, "state_dict": dict(weights), "dtype": torch.float32}
+            return type(empty).from_pretrained(None, **options, **_without_hub_kernels()).float()
     except LIBRARY_ERRORS as error:
         raise RecipeError(f"transformers cannot make the model of {folder}: {error}") from error
 

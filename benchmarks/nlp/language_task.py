@@ -2,8 +2,8 @@
 
 import math
 import shlex
-from collections.abc import Iterable, Iterator
-from functools import cached_property
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -35,7 +35,8 @@ from benchmarks.nlp.models import experts, hugging_face
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task
+from horovod_dpsgd.training import Batch, Order, Recipe, Score
+from horovod_dpsgd.training.shardable_task import ModelSize, ShardableTask
 from horovod_dpsgd.training.storage import trained_tokens
 from horovod_dpsgd.training.storage.data_record import DataRecord, digest
 
@@ -88,7 +89,7 @@ class DataOptions(Options):
         return named
 
 
-class LanguageTask(Task):
+class LanguageTask(ShardableTask):
     """Predict every token of a block but the first from those before it. A batch is (tokens [B, block_size],).
 
     Samples are non-overlapping blocks of `block_size` tokens. Tokens left over at the end of the text are not used.
@@ -110,6 +111,7 @@ class LanguageTask(Task):
     tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
     own_network: OwnLanguageModel | None = None
     maker: models.Maker
+    _size_of_model: Callable[[], ModelSize] | None = None  # None for a network of the user's
     largest_token: int | None = None  # that occurs in the text
     token_counts: np.ndarray | None = None  # in the training text
     balancing_weight = 0.0  # the factor of the experts' balancing loss; `make_model` sets it
@@ -331,6 +333,10 @@ class LanguageTask(Task):
             vocabulary = self.largest_token + 1
         options = models.with_tokens_of(recipe.stored_run, recipe.model_options)
         self.maker = models.find(recipe.model, vocabulary, positions, options, may_fetch, self._added_tokens())
+        self._size_of_model = partial(models.size_of, recipe.model, vocabulary, positions, options)
+
+    def estimate_model_size(self) -> ModelSize | None:
+        return self._size_of_model() if self._size_of_model else None
 
     def _added_tokens(self) -> list[int]:
         """Return the special and added tokens of the training text, for LoRA to train those that never were."""

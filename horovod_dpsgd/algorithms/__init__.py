@@ -30,9 +30,12 @@ class Entry:
 
 
 ALGORITHMS = {
-    "ssgd": Entry("ssgd:SSGD", takes=frozenset({"power_sgd_rank"})),
+    "ssgd": Entry("ssgd:SSGD", takes=frozenset({"power_sgd_rank", "shard_model"})),
     "ssgd-star": Entry("ssgd_star:SSGDStar", takes=frozenset({"noise_std"})),
-    "dpsgd": Entry("dpsgd:DPSGD", takes=frozenset({"topology", "mix_moments", "ranks_per_learner", *mixing.DEFAULTS})),
+    "dpsgd": Entry(
+        "dpsgd:DPSGD",
+        takes=frozenset({"topology", "mix_moments", "ranks_per_learner", "shard_model", *mixing.DEFAULTS}),
+    ),
     "adpsgd": Entry("adpsgd:ADPSGD", asynchronous=True, takes=frozenset({"topology", *mixing.ASYNCHRONOUS})),
 }
 

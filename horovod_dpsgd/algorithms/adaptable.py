@@ -67,6 +67,10 @@ class Adaptable(Algorithm):
         """Apply `rescale_updates` to the optimizer's step in the block. Yields the closure to pass to that step."""
         return nullcontext(closure)
 
+    def clip_gradients(self) -> None:
+        if self.settings.clip_norm is not None:
+            self.replica.clip_gradients(self.parameters.parameters, self.settings.clip_norm)
+
     def keep_restored_weights(self) -> bool:
         """Skip this step's average and return True if the script changed the weights after they were published."""
         return False

@@ -112,8 +112,7 @@ def average_(
     if is_coded == "auto" and not is_elastic and numel >= coded_mean.MIN_PROBED_WEIGHTS:
         is_coded = learners.nodes > 1
     if is_coded and not is_elastic and coded_mean.is_worthwhile(numel, sum_dtype):
-        segments = views_by_bucket(tensors, coded_mean.segment_length(numel // 2))
-        _average_in_segments(segments, learners)
+        _average_in_segments(tensors, learners, torch.float32, is_coded=True)
         return
 
     gpus = nccl.borrow(learners, f"a mean of {numel} numbers in {len(tensors)} tensors")
@@ -122,20 +121,24 @@ def average_(
         for total in in_buckets(tensors, limit, sum_dtype, gpus.device):
             learners.wait_until(gpus.all_reduce(total), "a mean")
             total.div_(learners.size)
+    elif numel > coded_mean.MIN_SEGMENT and not is_elastic:
+        _average_in_segments(tensors, learners, sum_dtype, is_coded=False)
     else:
         # A single call, so that in an elastic job all weights are the mean of the same learners.
         mean = learners.flat_mean(tensors, sum_dtype, is_coded=is_coded if is_elastic else False)
         _scatter(mean, tensors)
 
 
-def _average_in_segments(segments: list[list[Tensor]], learners: Learners) -> None:
-    """Take a coded mean segment by segment, so that only one is in host memory at a time."""
+def _average_in_segments(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype, is_coded: bool) -> None:
+    """Take a mean segment by segment, so that only one is in host memory at a time."""
+    numel = sum(t.numel() for t in tensors)
+    segments = views_by_bucket(tensors, coded_mean.segment_length(numel // 2))
     logged_at = time.monotonic()
     for done, segment in enumerate(segments):
         if learners.rank == 0 and time.monotonic() > logged_at + LOG_SECONDS:
             logged_at = time.monotonic()
             log.warning("a mean of the weights is %d %% done", 100 * done // len(segments))
-        _scatter(learners.flat_mean(segment, torch.float32, is_coded=True), segment)
+        _scatter(learners.flat_mean(segment, dtype, is_coded), segment)
 
 
 def _scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:

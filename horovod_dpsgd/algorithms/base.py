@@ -12,7 +12,7 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
@@ -154,7 +154,8 @@ class Algorithm(ABC):
         asynchronous: Whether learners take steps at their own pace, so that some take more than others.
         topology: Which learners mix their weights at each step. None if the algorithm mixes no weights.
         topology_name: The topology's name in results and saved states.
-        gradient_backend: What averages the gradients of SSGD in the training loop, "horovod" or "ddp". Otherwise None.
+        gradient_backend: What averages the gradients of SSGD in the training loop: "horovod", "ddp" or "fsdp".
+            Otherwise None.
         exposed_seconds: The time of the last step's communication that computation did not hide.
     """
 
@@ -301,13 +302,19 @@ class Algorithm(ABC):
         if self.settings.clip_norm is not None:
             torch.nn.utils.clip_grad_norm_(self.parameters.parameters, self.settings.clip_norm)
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, uncopied: Collection[str] = ()) -> dict[str, Any]:
         """Return a copy, in host memory, of all that this learner needs to resume exactly, except its data position.
 
         Call it between steps, after `settle`.
+
+        Args:
+            uncopied: Keys of the model's state dict that refer to its own tensors instead, such as a frozen base.
         """
-        state = {"model": self.model.state_dict(), "optimizer": self.optimizer.state_dict()}
-        return {"format": FORMAT, "algorithm": self.name, "step": self.step} | copy_state(state)
+        model = dict(self.model.state_dict())
+        for key in model.keys() - uncopied:
+            model[key] = copy_state(model[key])
+        optimizer = copy_state(self.optimizer.state_dict())
+        return {"format": FORMAT, "algorithm": self.name, "step": self.step, "model": model, "optimizer": optimizer}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Resume from `state`, saved by the same algorithm with as many learners. Collective.

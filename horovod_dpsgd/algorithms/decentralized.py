@@ -2,7 +2,7 @@
 
 import hashlib
 from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -70,9 +70,9 @@ class Decentralized(Adaptable):
     ) -> None:
         if settings.topology is None:
             raise ValueError(f"{self.name} needs a topology")
-        if learners.rank == 0:
-            horovodrun.warn_about_unused_flags()
         self.replica = replica or Replica(optimizer, model, learners)
+        if learners.rank == self.replica.rank == 0:
+            horovodrun.warn_about_unused_flags()
         self.counterparts = replace(self.replica.counterparts, while_waiting=learners.while_waiting)
         self.topology, self.topology_name = settings.topology, settings.topology.name + self.replica.topology_suffix
         check_agreement(self.topology, self.counterparts.size, learners)
@@ -89,6 +89,7 @@ class Decentralized(Adaptable):
             adjusts_moments=not settings.mix_moments,
             exchanged_bytes=4 / (settings.compression_ratio or shares_of(self.topology)) / ranks_with_copies,
             slow_momentum=settings.slow_momentum,
+            ignores_sharding=self.replica.is_sharded_by_rows,
         )
         self._sketches = self._make_sketches()
         self.trained_alone = TrainedAlone(can_reorder=not (self.asynchronous or settings.mixing_delay))
@@ -271,8 +272,8 @@ class Decentralized(Adaptable):
         self.step = step
         self._restart_exchanges()
 
-    def state_dict(self) -> dict[str, Any]:
-        return super().state_dict() | self.own_state()
+    def state_dict(self, uncopied: Collection[str] = ()) -> dict[str, Any]:
+        return super().state_dict(uncopied) | self.own_state()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = upgrade.algorithm_state(state)

@@ -22,7 +22,6 @@ from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.algorithms.gradients import Gradients
 from horovod_dpsgd.job import process_group
-from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.pytorch import backward, ddp, timeline
 
 FIRST_COMPRESSED = 10  # the first compressed step. PyTorch allows 2, but early gradients change fastest
@@ -62,11 +61,7 @@ class ByDDP(Gradients):
     def _new_process_group(self) -> Any:
         """Return a process group of all learners, with their stall timeout. Collective."""
         learners = self.algorithm.learners
-        learners.group.make_default()
-        if not distributed.is_initialized():  # MPI connects the learners
-            device = self.algorithm.parameters.device
-            has_nccl = can_use_nccl(learners.group, device if device.type == "cuda" else None)
-            process_group.start(learners, "cpu:gloo,cuda:nccl" if has_nccl else "gloo")
+        process_group.ensure_default(learners, self.algorithm.parameters.device)
         timeout = timedelta(seconds=learners.stall_timeout) if learners.stall_timeout else None
         return distributed.new_group(timeout=timeout)
 

@@ -36,6 +36,7 @@ class Replica:
         counterparts: The ranks with which this one exchanges its part.
         rank: This rank's index among the learner's ranks that exchange together.
         size: The number of those ranks.
+        is_sharded_by_rows: Whether each shard is known to be consecutive rows. A script may cut tensors in any way.
         state_key: The entry of a state dict for the state of this rank's exchange, if that fits no other rank.
         topology_suffix: What results and saved states add to the name of the topology.
     """
@@ -43,6 +44,7 @@ class Replica:
     rank = 0
     size = 1
     is_sharded = False
+    is_sharded_by_rows = False
     state_key: str | None = None
     topology_suffix = ""
 
@@ -96,6 +98,10 @@ class Replica:
             update: Whether this rank could apply it.
         """
         return update
+
+    def clip_gradients(self, parameters: Sequence[Tensor], max_norm: float) -> None:
+        """Scale the learner's gradient down to this 2-norm. `parameters` are those that the algorithm trains."""
+        torch.nn.utils.clip_grad_norm_(parameters, max_norm)
 
     def after_update(self, rescaler: Any) -> None:
         """Called in every step, also if it has left out the update."""

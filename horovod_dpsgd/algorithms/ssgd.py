@@ -6,6 +6,7 @@
 |---|---|
 | the training loop under mpirun | by Horovod (`gradients_horovod`) |
 | the training loop under torchrun, or without a usable Horovod | by DistributedDataParallel (`gradients_ddp`) |
+| the training loop with `shard_model` | by FSDP2 (`training.sharding`) |
 | a script with DPSGD_ALGO=ssgd | after the backward pass, unless the script has DistributedDataParallel (`gradients`) |
 """
 
@@ -103,7 +104,8 @@ class SSGD(Adaptable):
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:
         """Calculate the bytes of a ring all-reduce. Between two hosts, Open MPI sends only about half as many."""
         nbytes = round(self.parameters.nbytes / self.gradients.compression(step))
-        return self.learners.ring_all_reduce_bytes(nbytes, between_nodes)
+        within_learner = self.replica.bytes_sent(has_exchanged=False, between_nodes=between_nodes)
+        return self.learners.ring_all_reduce_bytes(nbytes, between_nodes) + within_learner
 
     def close(self) -> None:
         self.gradients.close()

@@ -31,6 +31,14 @@ def start(learners: Learners, backend: str) -> tuple[str, int]:
     return store.host, store.port
 
 
+def ensure_default(learners: Learners, device: torch.device) -> None:
+    """Start the default group for tensors on `device`, under any launcher, unless there is one. Collective."""
+    learners.group.make_default()
+    if not distributed.is_initialized():  # MPI connects the ranks
+        has_nccl = can_use_nccl(learners.group, device if device.type == "cuda" else None)
+        start(learners, "cpu:gloo,cuda:nccl" if has_nccl else "gloo")
+
+
 def end() -> None:
     if distributed.is_initialized():  # a framework may have ended it already
         distributed.destroy_process_group()

@@ -607,7 +607,7 @@ def _make_replica(
     if is_sharded or mesh is not None:
         from horovod_dpsgd.script.state.sharded import Sharded  # loads much of PyTorch
 
-        return Sharded(optimizer, module, job, mesh)
+        return Sharded.of_script(optimizer, module, job, mesh)
     if kind == "ssgd" or len(members) == job.size:
         return Replica(optimizer, module, job)
     replica = Replicated(optimizer, module, job, members)

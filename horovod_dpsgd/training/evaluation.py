@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -63,9 +64,15 @@ class Heldout:
         }
 
 
-def evaluate_together(model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance) -> Heldout:
-    """Evaluate a model that all ranks have on a part of the task's data. Each takes a shard of it. Collective."""
-    own_sums = _score(model, task, part, learners.rank, learners.size, advance)
+def evaluate_together(
+    model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance, sharded_over: Learners | None = None
+) -> Heldout:
+    """Evaluate a model that all ranks have on a part of the task's data. Each takes a shard of it. Collective.
+
+    Args:
+        sharded_over: The ranks that hold this rank's model together, if it is sharded.
+    """
+    own_sums = _score(model, task, part, learners.rank, learners.size, advance, sharded_over)
     return _mean(learners.sum(own_sums), task)
 
 
@@ -112,13 +119,25 @@ def scored_batches(task: Task, batches: Iterable[Batch], device: str) -> Iterato
 
 
 @torch.no_grad()
-def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, advance: Advance) -> Tensor:
+def _score(
+    model: nn.Module,
+    task: Task,
+    part: str,
+    shard: int,
+    shards: int,
+    advance: Advance,
+    sharded_over: Learners | None = None,
+) -> Tensor:
     """Return the table of scores, summed over one shard of the data."""
     device = next(model.parameters()).device.type
     was_training = model.training
     model.eval()
     sums = _no_scores(task)
-    for batch in scored_batches(task, task.shard_batches(part, shard, shards), device):
+    batches = scored_batches(task, task.shard_batches(part, shard, shards), device)
+    if sharded_over:
+        (filler,) = scored_batches(task, [task.largest_batch(1)], device)
+        batches = _in_lockstep(batches, sharded_over, idle_pass=partial(task.score, model, filler))
+    for batch in batches:
         score = task.score(model, batch)
         if not score.samples and math.isnan(score.loss):  # only fields that describe the whole batch had entries
             continue
@@ -128,6 +147,16 @@ def _score(model: nn.Module, task: Task, part: str, shard: int, shards: int, adv
         advance(count_samples(batch))
     model.train(was_training)
     return sums
+
+
+def _in_lockstep(batches: Iterator[Batch], ranks: Learners, idle_pass: Callable[[], object]) -> Iterator[Batch]:
+    """Yield this rank's batches. Then take idle passes while other ranks have some, since they need its shards."""
+    what = "the next held-out batch"
+    for batch in batches:
+        ranks.gather(True, what)
+        yield batch
+    while any(ranks.gather(False, what)):
+        idle_pass()
 
 
 def _row(score: Score) -> Row:

@@ -11,7 +11,7 @@ from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.training import coordinators, messages
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together
+from horovod_dpsgd.training.evaluation import Advance, Heldout
 from horovod_dpsgd.training.result import epochs_of, outcome_of, resources_of
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import initial_model
@@ -151,8 +151,8 @@ class Trainer:
             self.coordinator.before_first_step() as ranks,
             self._evaluation_bar(self._compared_part, ranks) as advance,
         ):
-            heldout = evaluate_together(self.model, self.task, ranks, self._compared_part, advance)
-        state.best.update(state.step, heldout, self.model, self.task)
+            heldout = self.coordinator.evaluate_on(ranks, self._compared_part, advance)
+        self.coordinator.keep_if_best(heldout)
         self.coordinator.log_metrics(heldout.metrics())
         state.log.say(messages.initial_evaluation(state, heldout))
 
@@ -165,7 +165,7 @@ class Trainer:
             heldout = compared
             if is_final and self._compared_part == "interim":
                 heldout = self._score("heldout")
-            is_best = state.best.update(state.step, compared, self.model, self.task)
+            is_best = self.coordinator.keep_if_best(compared)
         self.coordinator.log_metrics(heldout.metrics())
         # The summary reports the final evaluation, but only `compared` is of the same samples as the initial one
         if not is_final or (self._evaluates_at_start and compared is not heldout):

@@ -7,13 +7,13 @@ import numpy as np
 import torch
 
 from horovod_dpsgd.algorithms import Algorithm
+from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.averaging import consensus_distance
-from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import Heldout
-from horovod_dpsgd.training.measured import StepRecord, mean, median
+from horovod_dpsgd.training.measured import mean, median
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage.run_log import versions
 from horovod_dpsgd.training.task import Task
@@ -37,7 +37,7 @@ def outcome_of(state: RunState, algorithm: Algorithm, samples: int, heldout: Hel
     task = state.task
     learners = state.learners
     divergence = state.divergence
-    ranks_per_learner = algorithm.replica.size if isinstance(algorithm, Decentralized) else 1
+    ranks_per_learner = algorithm.replica.size if isinstance(algorithm, Adaptable) else 1
     ended = "completed" if state.is_at_end else "diverged"
     return {
         "format": FORMAT,
@@ -97,15 +97,15 @@ def what_was_trained(result: dict[str, Any]) -> str:
     return "; ".join(parts)
 
 
-def measurements_of(
-    recipe: Recipe, algorithm: Algorithm, measured: StepRecord, by_learner: list[Heldout] | None
-) -> dict[str, Any]:
+def measurements_of(state: RunState, algorithm: Algorithm, by_learner: list[Heldout] | None) -> dict[str, Any]:
     """Return the `MEASUREMENTS` of a fixed group whose run has ended. Collective.
 
     Args:
         by_learner: The scores of the learners' own models.
     """
-    learners = algorithm.learners
+    recipe = state.recipe
+    measured = state.measured
+    learners = state.learners
     step_seconds = learners.gather(median(measured.step_seconds))
     parts = learners.gather(len(measured.step_seconds))
     exposed = learners.gather(median(measured.exposed_seconds))

@@ -3,18 +3,18 @@
 import time
 from contextlib import AbstractContextManager, nullcontext
 
-import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.pytorch import embeddings, timeline
 from horovod_dpsgd.pytorch.batches import Batch, count_samples
 from horovod_dpsgd.training import diagnostics
+from horovod_dpsgd.training.config.from_recipe import autocast
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.delays import Stopwatch, delay
 from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.startup import kernels
+from horovod_dpsgd.training.startup import kernels, random_state
 
 NO_SAMPLES = (
     "the task's batch for step {step} has no samples, and so no mean loss: keep at least one in each batch, "
@@ -48,7 +48,8 @@ class TrainingStep:
         for group in coordinator.optimizer.param_groups:
             group["lr"] = lr
 
-        coordinator.begin_step()  # DPSGD starts to send its weights, which overlaps with the computation below
+        # DPSGD's weights travel during the computation below. If the last `end_step` has not sent them, this call does.
+        coordinator.begin_step()
         if self._recipe.diagnostics and step % self._recipe.diagnostics_every == 0:
             self._log_diagnostics(step, micro_batches, lr)
         if self._stopwatch:
@@ -66,6 +67,9 @@ class TrainingStep:
     def _backward(self, micro_batches: list[Batch]) -> Tensor:
         """Add the gradient of the mean loss over all samples to `p.grad`, and return that loss."""
         divisors = self._cutter.loss_divisors(micro_batches)
+        passes = self._coordinator.count_passes(len(micro_batches))
+        for _ in range(passes - len(micro_batches)):
+            self._idle_pass(micro_batches[-1])
         losses = []
         for index, micro_batch in enumerate(micro_batches):
             is_last = index == len(micro_batches) - 1
@@ -75,15 +79,20 @@ class TrainingStep:
             losses.append(loss.detach())
         return sum(losses[1:], start=losses[0])  # starting from 0 would launch one more kernel
 
+    def _idle_pass(self, batch: Batch) -> None:
+        """Take a pass that changes neither gradients nor random state, for ranks that need this rank's shards."""
+        with self._coordinator.micro_batch(is_last=False), random_state.preserved():
+            (0 * self._loss(batch)).backward()
+
     def _cheaper_pass(self, passes: int) -> AbstractContextManager[None]:
         """Return the context that saves time and memory if a task has cut its batch into further, small passes."""
         recipe = self._recipe
-        if passes > recipe.accumulate and recipe.device == "cpu" and not recipe.compile:
+        if passes > recipe.accumulate and recipe.device == "cpu" and not (recipe.compile or recipe.shard_model):
             return embeddings.adding_rows(self._state.model)
         return nullcontext()
 
     def _loss(self, batch: Batch) -> Tensor:
-        with torch.autocast(self._recipe.device, torch.bfloat16, enabled=self._recipe.amp):
+        with autocast(self._recipe):
             return self._state.task.loss(self._coordinator.network, batch)
 
     def _log_diagnostics(self, step: int, micro_batches: list[Batch], lr: float) -> None:

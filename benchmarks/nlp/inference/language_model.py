@@ -61,7 +61,9 @@ class LanguageModel(TextModel):
             learners.by_first(lambda: self.check_tokenizer(encoder.tokenizer))
         if task.heldout_has_changed and part == "heldout":
             raise DataError("the run's held-out text has changed: to score the new one, give its file as --data-dir")
-        return self._score(self.built(task.make_model), task, part, encoder, describe_part(task, part), learners)
+        # The task would load the pretrained weights, only to have them overwritten
+        model = self._make_model() if self.has_config else self.built(task.make_model)
+        return self._score(model, task, part, encoder, describe_part(task, part), learners)
 
     def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:
         if not data_dir and (split == "train" or self.recipe.synthetic):
@@ -189,7 +191,7 @@ class LanguageModel(TextModel):
         if self.recipe.has_model_file:
             return self.built(OwnLanguageModel(self.recipe, self._encoder.vocabulary, self._options.block_size).build)
         if self.has_config:
-            model = pretrained.saved_model("AutoModelForCausalLM", self.files)
+            model = pretrained.saved_language_model(self.files, self.saved.weights)
             experts.take_switch(model)
             output_layer.probe(model)
             return self.loaded(model)

@@ -27,6 +27,7 @@ from benchmarks.nlp.models import hugging_face, output_layer, untrained_tokens
 from benchmarks.nlp.models.transformer import Shape, Transformer
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.shardable_task import ModelSize
 from horovod_dpsgd.training.storage import trained_tokens
 
 GAIN_STD = 0.02
@@ -77,7 +78,7 @@ def find(
         added_tokens: The special and added tokens in the data. LoRA trains the embeddings of those that look untrained.
     """
     common = _common(options)
-    others = {key: value for key, value in options.items() if key not in CommonOptions.model_fields}
+    others = _others(options)
     named = name.startswith(hugging_face.PREFIX)
     if common.pretrained and not named:
         raise RecipeError(
@@ -89,19 +90,46 @@ def find(
         common = common.model_copy(update={"layer_norm_init": common.layer_norm_init or "normal"})
         return partial(_make, partial(Transformer, vocabulary, positions, shape), common)
     place = name.removeprefix(hugging_face.PREFIX)
-    if name == "gpt2":
-        config = hugging_face.gpt2_config(vocabulary, positions, others)
-    elif named:
-        config = hugging_face.named_config(place, vocabulary, positions, others, common.pretrained, may_fetch)
-    else:
-        raise RecipeError(f"unknown model {name!r}: choose transformer, gpt2, hf:NAME_OR_FOLDER or FILE.py:NAME")
+    config = _config(name, vocabulary, positions, options, may_fetch)
     maker = partial(hugging_face.make, config, place if common.pretrained else None, getattr(torch, common.base_dtype))
     return partial(_make, maker, common, added_tokens)
+
+
+def size_of(name: str, vocabulary: int, positions: int, options: dict[str, Any]) -> ModelSize:
+    """Return the size of the model that `find` has found, without allocating it. LoRA's adapters are not counted."""
+    common = _common(options)
+    others = _others(options)
+    if name == "transformer":
+        with torch.device("meta"):
+            model: nn.Module = Transformer(vocabulary, positions, parse(Shape, "model_options", others))
+    else:
+        config = _config(name, vocabulary, positions, options, may_fetch=False)
+        model = hugging_face.without_weights(config)
+    weights = sum(p.numel() for p in model.parameters())
+    nbytes = weights * getattr(torch, common.base_dtype).itemsize
+    if common.lora_rank:
+        return ModelSize(weights, trained_bytes=0, frozen_bytes=nbytes)
+    return ModelSize(weights, trained_bytes=nbytes, frozen_bytes=0)
+
+
+def _config(name: str, vocabulary: int, positions: int, options: dict[str, Any], may_fetch: bool) -> Any:
+    """Return the configuration of a model of transformers."""
+    others = _others(options)
+    if name == "gpt2":
+        return hugging_face.gpt2_config(vocabulary, positions, others)
+    if not name.startswith(hugging_face.PREFIX):
+        raise RecipeError(f"unknown model {name!r}: choose transformer, gpt2, hf:NAME_OR_FOLDER or FILE.py:NAME")
+    place = name.removeprefix(hugging_face.PREFIX)
+    return hugging_face.named_config(place, vocabulary, positions, others, _common(options).pretrained, may_fetch)
 
 
 def from_legacy_config(config: Any, options: dict[str, Any]) -> Maker:
     """Like `find`, for a `hugging_face.legacy_config`. The run's optimizer holds any parts for images too."""
     return partial(_make, lambda: hugging_face.make(config).requires_grad_(True), _common(options))
+
+
+def _others(options: dict[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in options.items() if key not in CommonOptions.model_fields}
 
 
 def _common(options: dict[str, Any]) -> CommonOptions:

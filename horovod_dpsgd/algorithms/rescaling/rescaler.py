@@ -61,6 +61,7 @@ class Rescaler:
         adjusts_moments: Whether to give Adam's second moment more samples (see `second_moment`).
         exchanged_bytes: What a rank sends for each weight in a step, which limits the size of `profiles`.
         slow_momentum: Whether to spread each update over many steps (see `slow_momentum`).
+        ignores_sharding: As in `SignalEstimator`.
 
     Attributes:
         factors: Each parameter's factor in the last update, in the order of the optimizer's groups.
@@ -84,6 +85,7 @@ class Rescaler:
         adjusts_moments: bool = True,
         exchanged_bytes: float = 4,
         slow_momentum: bool = False,
+        ignores_sharding: bool = False,
     ) -> None:
         self._optimizer = optimizer
         self._model = model
@@ -95,7 +97,7 @@ class Rescaler:
         self._is_asynchronous = is_asynchronous
         self._slow_momentum = SlowMomentum(optimizer) if slow_momentum else None
         self._traits = OptimizerTraits(optimizer, is_enabled, may_warn)
-        self._signal = SignalEstimator()
+        self._signal = SignalEstimator(ignores_sharding)
         self._rows = RareRows()
         self.factors: list[float] = []
         self._rate_ratios: list[float] = []  # the part of each factor that makes up for steps without a gradient
@@ -330,7 +332,7 @@ class Rescaler:
         self._are_factors_stale = own["has_news"]
         self.factors = own["factors"]
         self._rate_ratios = own["frequencies"]
-        self._signal = SignalEstimator()
+        self._signal = SignalEstimator(self._signal.ignores_sharding)
         self._rows = RareRows()
         self._signal.load_state_dict(own["signal"])
         self._rows.load_state_dict(own["rows"])

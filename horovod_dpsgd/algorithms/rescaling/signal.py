@@ -27,7 +27,7 @@ from torch import Tensor
 
 from horovod_dpsgd.algorithms.rescaling.optimizers import Momentum
 from horovod_dpsgd.algorithms.rescaling.statistics import GradientStats, PartnerStats, Products, UsageCounts
-from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
+from horovod_dpsgd.pytorch.dtensor import is_sharded, local, part_of, sum_over_shards
 
 SAMPLES = 1024  # elements of each tensor
 WINDOW = 10  # steps in a sketch
@@ -56,13 +56,18 @@ class Estimate(NamedTuple):
 class SignalEstimator:
     """The running estimate for a list of parameters. `observe` stays on their device; only `collect` waits for it.
 
+    Args:
+        ignores_sharding: Whether the ranks of a sharded model divide the sample of each whole tensor among them, so
+            that the estimate is an unsharded model's. Otherwise each rank takes a full sample of its shard.
+
     Attributes:
         sketch: The projections of the gradients that were collected last, [WINDOW * PROJECTIONS, tensors], followed by
             their usage, [WINDOW, tensors]. That is positive with a gradient, negative without, and zero if the step was
             not observed.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, ignores_sharding: bool = False) -> None:
+        self.ignores_sharding = ignores_sharding
         self._pending: list[ObservedStep] = []
         self._trained_rows: dict[int, Tensor] = {}
         self._set_tensors(defaultdict(lambda: torch.zeros(0, 0, dtype=torch.float32, device="cpu")), 0)
@@ -100,9 +105,11 @@ class SignalEstimator:
         if len(parameters) != len(self._last):
             self._resize(len(parameters))
         last = self._last.to(parameters[0].device)
-        now = _sample([self._sampled_part(i, p.grad) for i, p in enumerate(parameters)], last)
+        gradients = [self._sampled_part(i, p.grad) for i, p in enumerate(parameters)]
+        now = _sample(gradients, last, self.ignores_sharding)
         if any(penalties):
-            weights = _sample([p if penalty else None for p, penalty in zip(parameters, penalties, strict=True)], last)
+            decayed = [p if penalty else None for p, penalty in zip(parameters, penalties, strict=True)]
+            weights = _sample(decayed, last, self.ignores_sharding)
             now.addcmul_(weights, _vector(penalties, now.device)[:, None])
         present = [p.grad is not None for p in parameters]
         if not all(present):  # optimizers skip these tensors, so their next gradient is paired with their last one
@@ -278,22 +285,35 @@ def _vector(values: Sequence[Any], device: torch.device) -> Tensor:
     return torch.tensor(values, device="cpu").to(device, non_blocking=True)  # the host need not wait for a GPU
 
 
-def _sample(tensors: Sequence[Tensor | None], like: Tensor) -> Tensor:
+def _sample(tensors: Sequence[Tensor | None], like: Tensor, ignores_sharding: bool) -> Tensor:
     """Return a sample of each tensor, padded with zeros: [tensors, SAMPLES], with the dtype and device of `like`.
 
     The samples are strided views, so that a single concatenation gathers them, and not a kernel for each tensor.
     """
-    pieces = [None if t is None else _elements(t).to(like.device) for t in tensors]
-    zeros = _zeros(next((piece for piece in pieces if piece is not None), like).dtype, like.device)
+    zeros = _zeros(next((t.dtype.to_real() for t in tensors if t is not None), like.dtype), like.device)
     padded = []
-    for piece in pieces:
-        if piece is None:
+    for t in tensors:
+        if t is None:
             padded.append(zeros)
             continue
-        padded.append(piece)
-        if piece.numel() < SAMPLES:
-            padded.append(zeros[piece.numel() :])
+        if ignores_sharding and is_sharded(t):
+            start, piece = _elements_in_shard(t)
+            padded.append(zeros[:start])
+        else:
+            start = 0
+            piece = _elements(t)
+        padded.append(piece.to(like.device))
+        if start + len(piece) < SAMPLES:
+            padded.append(zeros[start + len(piece) :])
     return torch.cat(padded).to(like.dtype).view(-1, SAMPLES)
+
+
+def _elements_in_shard(t: Tensor) -> tuple[int, Tensor]:
+    """Return how many of a whole tensor's `_elements` come before this rank's rows, and those that lie in them."""
+    count, stride = _spacing(t.shape)
+    offset = int(part_of(torch.empty(t.shape, device="meta"), t).storage_offset())
+    before = min(count, math.ceil(offset / stride))
+    return before, local(t).view(-1)[-offset % stride :: stride][: count - before]
 
 
 def _elements(t: Tensor) -> Tensor:

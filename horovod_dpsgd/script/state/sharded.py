@@ -44,34 +44,49 @@ _shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionar
 class Sharded(Replica):
     """Connects the ranks that hold the shards of one model.
 
-    Raises MachineError under MPI, and ValueError if the model is not sharded over the ranks of one learner.
-
     Args:
-        job: All processes.
-        mesh: Over the replicas, with one dimension. None in an elastic job, where a learner is one.
+        counterparts: The ranks that hold the same shard as this one, one in each replica.
+
+    Attributes:
+        sharded_model: The model as `fully_shard` has left it.
     """
 
     is_sharded = True
     model: Shards
 
-    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, job: Learners, mesh: DeviceMesh | None):
-        meshes = {p.device_mesh for p in model.parameters() if isinstance(p, DTensor)}
-        if mesh is None:
-            self.rank = job.fixed_group.rank
-            self.size = job.fixed_group.size
-            if any(own.size() != self.size for own in meshes):
-                raise ModelError(f"an elastic learner is one replica: shard the model over all {self.size} ranks")
-            counterparts = job.counterparts(range(self.rank, job.size, self.size))
-        else:
-            others = set(mesh.mesh.flatten().tolist()) - {job.rank}
-            if mesh.ndim == 1 and any(others & set(own.mesh.flatten().tolist()) for own in meshes):
-                raise ValueError('the model is sharded by the whole mesh: give fully_shard mesh=mesh["shard"]')
-            counterparts = replicas(job, mesh)
+    def __init__(self, optimizer: torch.optim.Optimizer, model: nn.Module, counterparts: Learners) -> None:
         if model not in _shards:
             _shards[model] = Shards(model)
         super().__init__(ShardOptimizer(optimizer, _shards[model]), _shards[model], counterparts)
         self.script_optimizer = optimizer
-        self._script_model = model
+        self.sharded_model = model
+
+    @staticmethod
+    def of_script(
+        optimizer: torch.optim.Optimizer, model: nn.Module, job: Learners, mesh: DeviceMesh | None
+    ) -> Sharded:
+        """Return the replica of a model that a script has sharded. Collective.
+
+        Raises MachineError under MPI, and ValueError if the model is not sharded over the ranks of one learner.
+
+        Args:
+            job: All processes.
+            mesh: Over the replicas, with one dimension. None in an elastic job, where a learner is one.
+        """
+        meshes = {p.device_mesh for p in model.parameters() if isinstance(p, DTensor)}
+        if mesh is not None:
+            others = set(mesh.mesh.flatten().tolist()) - {job.rank}
+            if mesh.ndim == 1 and any(others & set(own.mesh.flatten().tolist()) for own in meshes):
+                raise ValueError('the model is sharded by the whole mesh: give fully_shard mesh=mesh["shard"]')
+            return Sharded(optimizer, model, replicas(job, mesh))
+
+        ranks = job.fixed_group
+        if any(own.size() != ranks.size for own in meshes):
+            raise ModelError(f"an elastic learner is one replica: shard the model over all {ranks.size} ranks")
+        replica = Sharded(optimizer, model, job.counterparts(range(ranks.rank, job.size, ranks.size)))
+        replica.rank = ranks.rank
+        replica.size = ranks.size
+        return replica
 
     def refresh(self) -> None:
         self.model.refresh()
@@ -81,7 +96,7 @@ class Sharded(Replica):
 
     def whole_state(self, state: State) -> State:
         own = state[DECENTRALIZED]
-        whole = self._portable(own, sharded_like) | {"model": self._script_model.state_dict(), "beside": self._beside()}
+        whole = self._portable(own, sharded_like) | {"model": self.sharded_model.state_dict(), "beside": self._beside()}
         return state | {"state": self.script_optimizer.state_dict()["state"], DECENTRALIZED: whole}
 
     def own_state(self, state: State) -> State:
@@ -91,7 +106,7 @@ class Sharded(Replica):
         state = state | {"state": parts}
         saved = state.get(DECENTRALIZED)
         if saved:
-            model = self._script_model
+            model = self.sharded_model
             model.load_state_dict(sharded_for(model.state_dict(), saved["model"]), strict=not saved["left_out"])
             self.refresh()
             beside = list(map(local_like, self._beside(), saved["beside"]))
@@ -100,7 +115,7 @@ class Sharded(Replica):
         return state
 
     def _beside(self) -> list[Tensor]:
-        of_model = set(self._script_model.parameters())
+        of_model = set(self.sharded_model.parameters())
         return [p.detach() for p in parameters_of(self.script_optimizer) if p not in of_model]
 
     def _portable(self, own: State, convert: Callable[[Any, Any], Any], separator: str = ".") -> State:
@@ -108,7 +123,7 @@ class Sharded(Replica):
         portable = {key: own[key] for key in PORTABLE if key in own} | {"wrapped": {}, "left_out": {}}
         outer = own.get("outer")
         if outer:
-            named = dict(self._script_model.named_parameters())
+            named = dict(self.sharded_model.named_parameters())
             names = list(own_names([name.replace("/", ".") for name in outer["names"]], named).values())
             like = [partial(convert, named.get(name)) for name in names]
             momenta = {k: map_state(like[k], values) for k, values in outer["optimizer"]["state"].items()}

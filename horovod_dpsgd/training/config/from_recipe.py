@@ -35,10 +35,19 @@ def make_schedule(recipe: Recipe, samples: int) -> schedules.Schedule:
     return schedules.linear_warmup(after, warmup, recipe.warmup_from)
 
 
+def autocast(recipe: Recipe) -> torch.autocast:
+    """Return the context of a forward pass in training."""
+    # Autocast's cache would keep a copy of every layer that FSDP2 has gathered and freed again.
+    return torch.autocast(recipe.device, torch.bfloat16, enabled=recipe.amp, cache_enabled=not recipe.shard_model)
+
+
 def members(recipe: Recipe, node_of: Sequence[int]) -> list[list[int]]:
     """Return the ranks of each learner. Raises RecipeError if they cannot be divided equally."""
+    ranks_per_learner = recipe.ranks_per_learner
+    if ranks_per_learner is None and recipe.shard_model:
+        ranks_per_learner = "host"
     try:
-        return subgroups.members(node_of, recipe.ranks_per_learner)
+        return subgroups.members(node_of, ranks_per_learner)
     except ValueError as error:
         raise RecipeError(str(error)) from error
 

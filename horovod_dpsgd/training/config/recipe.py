@@ -95,6 +95,7 @@ class Recipe(BaseModel):
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
     mix_moments: bool = False  # DPSGD: average momentum, or Adam's moments, like the weights
     ranks_per_learner: int | Literal["host"] | None = None  # DPSGD: these average their gradients; null: 1, with a hint
+    shard_model: bool = False  # FSDP2 divides the model among a learner's ranks, by default those of a host
 
     # The ways of averaging, which `Mixing` describes and checks
     compression: Literal["none", "bfloat16", "fp16", "auto"] | float = Mixing.compression  # fp16: only for SSGD
@@ -207,6 +208,8 @@ class Recipe(BaseModel):
             raise ValueError(f"mix_moments is for algo {taking('mix_moments')}, without compression")
         if self.power_sgd_rank and "power_sgd_rank" not in algorithm.takes:
             raise ValueError(f"power_sgd_rank is for algo {taking('power_sgd_rank')}")
+        if self.shard_model:
+            self._check_sharding(algorithm.takes)
         self._check_mixing(algorithm.takes)
         if self.mix_moments and self.optimizer == "sgd" and not self.momentum:
             raise ValueError("mix_moments: sgd without momentum has no moments to average")
@@ -286,6 +289,21 @@ class Recipe(BaseModel):
         is_taken = "ranks_per_learner" in ALGORITHMS[self.algo].takes and self.topology != "hierarchical"
         return is_taken and not (self.mix_moments or self.diagnostics)
 
+    def _check_sharding(self, takes: Collection[str]) -> None:
+        if "shard_model" not in takes:
+            raise ValueError(f"shard_model is for algo {taking('shard_model')}")
+        conflicts = {
+            "topology hierarchical": self.topology == "hierarchical",
+            "diagnostics": self.diagnostics,
+            "mix_moments": self.mix_moments,
+            "power_sgd_rank": self.power_sgd_rank,
+            f"compression under {self.algo}": self.compression != "none" and "compression" not in takes,
+            "model_options.lora_rank": self.model_options.get("lora_rank"),
+        }
+        for option, is_set in conflicts.items():
+            if is_set:
+                raise ValueError(f"shard_model does not work with {option}: leave that out, or set shard_model=false")
+
     def _check_mixing(self, takes: Collection[str]) -> None:
         used = self.mixing.used()
         if self.mixing_strength_end is not None:
@@ -307,7 +325,7 @@ class Recipe(BaseModel):
         reason = refusal(self.mixing, self.topology, asynchronous, ranks_per_learner=ranks, **rescaling)
         if reason:
             raise ValueError(reason)
-        if ranks not in (None, 1) and not self.may_have_several_ranks:
+        if ranks not in (None, 1) and not (self.may_have_several_ranks or self.shard_model):
             raise ValueError("ranks_per_learner is for algo dpsgd, without mix_moments and diagnostics")
         if self.mixing_delay >= self.local_steps:
             raise ValueError(f"mixing_delay must be below local_steps, which is {self.local_steps}")
@@ -322,6 +340,8 @@ class Recipe(BaseModel):
             raise ValueError("compile needs a C++ compiler, but none was found")
         if self.device == "cuda" and not torch.cuda.is_available():
             raise ValueError("device cuda: PyTorch finds no GPU here")
+        if self.shard_model and torch.__version__ < "2.7":
+            raise ValueError(f"shard_model needs PyTorch 2.7 or newer, not {torch.__version__}")
         return self
 
     def check_launcher(self, uses_mpi: bool = True) -> None:

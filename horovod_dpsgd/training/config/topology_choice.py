@@ -33,6 +33,9 @@ def settle(recipe: Recipe, model: nn.Module, node_of: Sequence[int]) -> None:
 
 def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, Any]:
     """Return the keys that "auto" changes. It never changes the user's own `compression` or `ranks_per_learner`."""
+    if recipe.shard_model:
+        unsharded = _choose(recipe.model_copy(update={"shard_model": False}), node_of, weights)
+        return {} if "topology" in unsharded else unsharded  # `hierarchical` needs a whole model on each rank
     name, _ = auto_topology.choose(replace(recipe.mixing, compression="none"), node_of, weights)
     if name == Matching.name or not allows_hierarchical(recipe):
         return {}

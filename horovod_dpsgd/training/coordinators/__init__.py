@@ -21,5 +21,9 @@ def create(state: RunState, resume_from: Manifest | None, requests: Requests | N
     """
     if isinstance(state.learners, ElasticLearners):
         return ElasticCoordinator(state, state.learners)
+    if state.recipe.shard_model:
+        from horovod_dpsgd.training.coordinators.sharded import ShardedCoordinator  # loads much of PyTorch
+
+        return ShardedCoordinator(state, resume_from, requests or Requests())
     kind = CounterCoordinator if ALGORITHMS[state.recipe.algo].asynchronous else LockstepCoordinator
     return kind(state, resume_from, requests or Requests())

@@ -15,7 +15,7 @@ from horovod_dpsgd.gossip.transports.network_trial import NetworkInUse
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.pytorch.batches import Batch, to_device
-from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone
+from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone, evaluate_together
 from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.task import Part, Sampler
@@ -77,6 +77,10 @@ class Coordinator(ABC):
     def begin_step(self) -> None:  # noqa: B027 (optional)
         """Start the step's communication, unless the forward pass does."""
 
+    def count_passes(self, micro_batches: int) -> int:
+        """Return how many forward and backward passes this rank must take in a step with so many micro-batches."""
+        return micro_batches
+
     @abstractmethod
     def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
         """Return the context of one forward and backward pass of a step."""
@@ -129,9 +133,13 @@ class Coordinator(ABC):
         """Return the context of long work before the first step. It yields the ranks that can share that work."""
         return nullcontext(self.learners)
 
-    @abstractmethod
     def evaluate(self, part: str, advance: Advance) -> Heldout:
-        """Evaluate the model on a part of the task's data, of which each rank takes a shard."""
+        """Evaluate the model on a part of the task's data, of which each rank of the job takes a shard."""
+        return self.evaluate_on(self.learners, part, advance)
+
+    def evaluate_on(self, ranks: Learners, part: str, advance: Advance) -> Heldout:
+        """Like `evaluate`, among these ranks only. They must be whole learners, none of which can leave."""
+        return evaluate_together(self.state.model, self.task, ranks, part, advance)
 
     @abstractmethod
     def final_measurements(self, heldout: Heldout) -> dict[str, Any]:
@@ -151,6 +159,11 @@ class Coordinator(ABC):
 
     def log_metrics(self, values: dict[str, float]) -> None:
         self.state.log.metrics(self.state.step, values)
+
+    def keep_if_best(self, heldout: Heldout) -> bool:
+        """Save the model, which has just been evaluated, if it is the best so far. Returns whether it is."""
+        state = self.state
+        return state.best.update(state.step, heldout, state.model, self.task)
 
     @abstractmethod
     def save_if_due(self) -> None:

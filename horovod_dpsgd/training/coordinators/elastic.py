@@ -38,7 +38,7 @@ class _NoFinalCheckpoint(Exception):
 
 def check_recipe(recipe: Recipe) -> None:
     """Raise RecipeError for what needs a fixed group."""
-    refused = [key for key in ("diagnostics", "mix_moments") if getattr(recipe, key)]
+    refused = [key for key in ("diagnostics", "mix_moments", "shard_model") if getattr(recipe, key)]
     if "topology" not in ALGORITHMS[recipe.algo].takes:
         refused.append(f"algo {recipe.algo}")
     if refused:

@@ -19,7 +19,7 @@ from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.from_recipe import make_algorithm, members
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval, StepBatches
-from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together, own_are_averaged
+from horovod_dpsgd.training.evaluation import Heldout, own_are_averaged
 from horovod_dpsgd.training.result import counted, measurements_of, staleness
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage import checkpoint, frozen_base, model_folder, upgrade
@@ -38,10 +38,9 @@ class FixedCoordinator(Coordinator):
         learners = self.learners
         if resume_from is None:
             topology_choice.settle(recipe, state.model, learners.node_of)
-        self.algorithm = make_algorithm(recipe, self.task.samples, state.model, learners)
+        self._make_algorithm()
         if isinstance(self.algorithm, Decentralized):
             self.network_in_use = self.algorithm.find_network()
-        self.optimizer = self.algorithm.optimizer
         self.network = self.algorithm.network(self.network)
         seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation
         self._requests = requests
@@ -52,6 +51,10 @@ class FixedCoordinator(Coordinator):
         self._logged = state.step  # up to which the mean losses are logged
         if self.is_first:
             state.open_log()
+
+    def _make_algorithm(self) -> None:
+        self.algorithm = make_algorithm(self.recipe, self.task.samples, self.state.model, self.learners)
+        self.optimizer = self.algorithm.optimizer
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -67,8 +70,12 @@ class FixedCoordinator(Coordinator):
         """Return the next step after which something is logged, evaluated or saved."""
         recipe = self.recipe
         step = self.state.step
-        intervals = [every for every in (recipe.log_every, recipe.eval_every, recipe.checkpoint_every) if every]
-        return min(self.state.total_steps, *(step - step % every + every for every in intervals))
+        end = self.state.total_steps
+        for every in (recipe.log_every, recipe.eval_every, recipe.checkpoint_every):
+            if every:
+                next_multiple = (step // every + 1) * every
+                end = min(end, next_multiple)
+        return end
 
     def end_interval(self) -> Due:
         with self.state.measured.waiting():
@@ -97,7 +104,7 @@ class FixedCoordinator(Coordinator):
         self._logged = state.step
         sums, times = state.measured.take_losses(steps.start, steps.stop)
         with state.measured.waiting():  # a learner that ran ahead waits here, and not in a step
-            losses = self.learners.mean(sums).tolist()  # a step has as many parts as there are learners
+            losses = self.learners.mean(sums).tolist()  # a step has one part for each rank
         if self.algorithm.staleness is not None:
             state.log.histogram(state.step, "staleness", staleness(self.algorithm))
         return steps, self.learners.broadcast(losses), times  # MPI need not give all the same bits
@@ -108,12 +115,9 @@ class FixedCoordinator(Coordinator):
     def averaged(self) -> AbstractContextManager[None]:
         return self.algorithm.averaged()
 
-    def evaluate(self, part: str, advance: Advance) -> Heldout:
-        return evaluate_together(self.state.model, self.task, self.learners, part, advance)
-
     def final_measurements(self, heldout: Heldout) -> dict[str, Any]:
         by_learner = self._evaluate_own(heldout) if self.recipe.eval_own else None
-        return measurements_of(self.recipe, self.algorithm, self.state.measured, by_learner)
+        return measurements_of(self.state, self.algorithm, by_learner)
 
     def _evaluate_own(self, averaged: Heldout) -> list[Heldout]:
         """Evaluate the learners' own models, unless they are the averaged one."""
@@ -139,39 +143,58 @@ class FixedCoordinator(Coordinator):
         if not state.is_at_end:
             state.log.say(f"checkpoint after step {state.step}")
             if self._request is Asked.END:
-                raise Interrupted(next(filter(None, self.learners.gather(self._requests.by_signal))))
+                signals = self.learners.gather(self._requests.by_signal)  # only one rank may have received it
+                raise Interrupted(next(filter(None, signals)))
 
     def _save(self) -> None:
         state = self.state
-        learners = self.learners
+        learners = self.learners.without_timeout()
         state.best.wait()  # a run that resumes from here does not repeat the evaluation
-        saved = {"algorithm": self.algorithm.state_dict(), **state.state_dict()}
-        base = learners.without_timeout().by_first(partial(model_folder.base_weights, state.folder, state.model))
-        frozen_base.leave_out(saved["algorithm"], base, state.folder if self._writes_base else None)
-        self._writes_base = False
+        saved = {"algorithm": self._algorithm_state(), **state.state_dict()}
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
         is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
         folder = state.folder / "checkpoints"
         keep = self.recipe.keep
-        checkpoint.save(folder, state.step, saved, learners, keep, self.task.known_by(), is_temporary)
+        checkpoint.save(folder, state.step, saved, learners, keep, self.task.known_by(), is_temporary, self._shards())
+
+    def _algorithm_state(self) -> dict[str, Any]:
+        """Return the algorithm's state for this rank's file of a checkpoint, without LoRA's frozen base."""
+        state = self.state
+        base = self.learners.without_timeout().by_first(partial(model_folder.base_weights, state.folder, state.model))
+        if not base:
+            return self.algorithm.state_dict()
+        saved = self.algorithm.state_dict(uncopied=base)
+        frozen_base.leave_out(saved, base, state.folder if self._writes_base else None)
+        self._writes_base = False
+        return saved
+
+    def _shards(self) -> checkpoint.Shards | None:
+        """Return what a checkpoint holds beside the ranks' own files."""
+        return None
 
     def _resume(self, manifest: checkpoint.Manifest) -> None:
         state = self.state
         learners = self.learners
         state.check_resume(str(manifest.folder), manifest.step, manifest.data)
-        if manifest.learners != learners.size:
-            saved = checkpoint.load_mean(manifest, learners)
+        if manifest.fits(members(self.recipe, learners.node_of)):
+            saved = checkpoint.load(manifest, learners)
+        else:
+            saved = self._read_mean(manifest)
             saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
-            self.resume_remark = f", from the mean of {manifest.learners} learners"
-        else:
-            saved = checkpoint.load(manifest, learners)
-        learners.without_timeout().all_or_none(
-            partial(frozen_base.restore, saved["algorithm"], state.model), "resuming"
-        )
+            self.resume_remark = f", from the mean of {manifest.models} learners"
         state.load_state_dict(upgrade.run_state(saved))
-        self.algorithm.load_state_dict(saved["algorithm"])
+        self._load_algorithm(saved["algorithm"], manifest)
         state.step = manifest.step
+
+    def _read_mean(self, manifest: checkpoint.Manifest) -> dict[str, Any]:
+        """Return the state to resume from if the checkpoint was saved by other ranks than the job has now."""
+        return checkpoint.load_mean(manifest, self.learners)
+
+    def _load_algorithm(self, saved: dict[str, Any], manifest: checkpoint.Manifest) -> None:
+        """Load the result of `_algorithm_state`."""
+        self.learners.without_timeout().all_or_none(partial(frozen_base.restore, saved, self.state.model), "resuming")
+        self.algorithm.load_state_dict(saved)
 
     def write_result(self, result: dict[str, Any]) -> None:
         self.state.log.end(RESULT, result)
@@ -201,7 +224,7 @@ class FixedCoordinator(Coordinator):
 
 
 class LockstepCoordinator(FixedCoordinator):
-    """Every learner takes its own part of every global batch."""
+    """Every rank takes its own part of every global batch."""
 
     @contextmanager
     def running(self) -> Iterator[None]:

@@ -5,6 +5,7 @@ import os
 import re
 from collections.abc import Callable
 from functools import cache, partial
+from pathlib import Path
 from typing import Literal, cast
 
 import torch
@@ -14,7 +15,7 @@ from horovod_dpsgd.job import hardware
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.startup import kernels, trial_step
+from horovod_dpsgd.training.startup import kernels, memory, trial_step
 from horovod_dpsgd.training.task import Task
 
 Device = Literal["cpu", "cuda"]
@@ -22,23 +23,35 @@ Device = Literal["cpu", "cuda"]
 LACK_OF_MEMORY = re.compile("OutOfMemoryError|out of memory|ALLOC(ATION)?_FAILED|unable to find an engine")
 
 
-def select(wanted: str, learners: Learners, trial: Callable[[], str | None], may_share: bool = False) -> Device:
+def select(
+    wanted: str,
+    learners: Learners,
+    trial: Callable[[], str | None],
+    may_share: bool = False,
+    check_cpus: Callable[[str | None], str] = lambda _obstacle: "",
+) -> Device:
     """Return "cuda" or "cpu" for a `--device`, and make this rank's GPU the current one. Collective.
 
     Args:
         trial: For "auto", returns why the GPUs cannot be used, as `failure_of` does.
         may_share: Whether "auto" lets several ranks use one GPU.
+        check_cpus: Is called before "auto" takes the CPUs, with the reason if there are GPUs. It may raise UserError,
+            and returns any advice to append to that reason.
     """
     ranks = learners.fixed_group.without_timeout()
     if wanted != "auto":
         hardware.use_device(learners, wanted)
         return cast(Device, wanted)
     if not any(ranks.gather(torch.cuda.is_available())):
+        check_cpus(None)
         return "cpu"
     obstacle = (None if may_share else _lack_of_gpus(learners)) or trial()
-    if obstacle and ranks.rank == 0:
-        say(f"using the CPU, and the GPUs stay idle: {obstacle}")
-    return "cpu" if obstacle else "cuda"
+    if not obstacle:
+        return "cuda"
+    advice = check_cpus(obstacle)
+    if ranks.rank == 0:
+        say(f"using the CPU, and the GPUs stay idle: {obstacle}{advice}")
+    return "cpu"
 
 
 def failure_of(work: Callable[[], object], learners: Learners) -> str | None:
@@ -64,38 +77,72 @@ def failure_of(work: Callable[[], object], learners: Learners) -> str | None:
     return next(filter(None, ranks.gather(failure)), None)
 
 
-def choose(recipe: Recipe, learners: Learners, make_task: Callable[[Recipe], Task]) -> tuple[Recipe, Task]:
+def choose(
+    recipe: Recipe, learners: Learners, make_task: Callable[[Recipe], Task], folder: Path
+) -> tuple[Recipe, Task]:
     """Return the recipe with its device and `accumulate`, and its task. Collective.
 
     The device is `auto` if neither the command line, nor the recipe's file, nor a resumed run has set it. Each learner
-    of an elastic job chooses for itself.
+    of an elastic job chooses for itself. With `auto`, it raises MachineError if the model fits no device.
     """
+    ranks = learners.fixed_group.without_timeout()
     wanted = recipe.device if "device" in recipe.model_fields_set else "auto"
     on_gpu = recipe.model_copy(update={"device": "cuda"})
     gpu_task = cache(partial(make_task, on_gpu))
-    if select(wanted, learners, lambda: _fit_to_gpus(on_gpu, gpu_task(), learners)) == "cpu":
-        return recipe, make_task(recipe)
+    cpu_task = cache(partial(make_task, recipe))
+
+    def trial() -> str | None:
+        budget = memory.Budget.of(on_gpu, gpu_task(), learners)
+        if budget:
+            lack = next(filter(None, ranks.gather(budget.lack_on_gpu())), None)
+            if lack:
+                return lack
+            if wanted == "auto":
+                ranks.all_or_none(budget.check_loading, "checking the memory")
+        return _fit_to_gpus(on_gpu, gpu_task(), learners, folder)
+
+    def check_cpus(gpu_obstacle: str | None) -> str:
+        budget = memory.Budget.of(recipe, cpu_task(), learners)
+        if budget:
+            ranks.all_or_none(partial(budget.check_cpus, gpu_obstacle), "checking the memory")
+        return _advice(gpu_obstacle, budget)
+
+    if select(wanted, learners, trial, check_cpus=check_cpus) == "cpu":
+        return recipe, cpu_task()
     if wanted == "cuda":
         kernels.configure(recipe.fast_kernels)
-        failure = recipe.auto_accumulate and _fit_to_gpus(on_gpu, gpu_task(), learners)
-        if failure and learners.fixed_group.rank == 0:  # the run itself may need less than the trial reserves
-            say(f"warning: {failure}")
+        failure = trial() if recipe.auto_accumulate else None
+        if failure and ranks.rank == 0:  # the run itself may need less than the trial reserves
+            say(f"warning: {failure}{_advice(failure, memory.Budget.of(on_gpu, gpu_task(), learners))}")
     return on_gpu, gpu_task()
 
 
-def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners) -> str | None:
+def _advice(failure: str | None, budget: memory.Budget | None) -> str:
+    """Return what to append to the reason why the GPUs cannot be used."""
+    if budget and failure and LACK_OF_MEMORY.search(failure):
+        return f". {budget.advice()}"
+    return ""
+
+
+def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> str | None:
     """Set the least `accumulate` with which a step fits every rank's GPU, or return why there is none. Collective."""
     ranks = learners.fixed_group.without_timeout()
-    needed = []
     kernels.configure(recipe.fast_kernels)
-    node_of = () if recipe.stored_run else ranks.node_of
-    trial = partial(trial_step.least_accumulate, recipe, task, learners.size, node_of, learners.rank)
-    failure = failure_of(lambda: needed.append(trial()), learners)
+    needed = recipe.accumulate
+
+    def try_step() -> None:
+        nonlocal needed
+        if recipe.shard_model and learners.local_rank > 0:  # each trial loads the whole model, so one speaks for all
+            return
+        turn = partial(memory.loading_turn, recipe, task, learners, folder)
+        needed = trial_step.least_accumulate(recipe, task, learners.size, ranks.node_of, learners.rank, turn)
+
+    failure = failure_of(try_step, learners)
     if failure:
         if LACK_OF_MEMORY.search(failure) and not recipe.auto_accumulate:
             return f"{failure}. A larger value of accumulate may fit"
         return failure
-    accumulate = max(ranks.gather(needed[0]))
+    accumulate = max(ranks.gather(needed))
     if accumulate > recipe.accumulate:
         recipe.accumulate = accumulate
         if ranks.rank == 0:

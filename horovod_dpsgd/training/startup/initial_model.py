@@ -4,14 +4,18 @@ from functools import partial
 from itertools import dropwhile, takewhile
 from pathlib import Path
 
+import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch import fsdp
+from horovod_dpsgd.pytorch.dtensor import local, part_of
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.startup import batch_norm, seeded
+from horovod_dpsgd.training.shardable_task import ShardableTask
+from horovod_dpsgd.training.startup import batch_norm, memory, seeded
 from horovod_dpsgd.training.storage import (
     best_model,
     frozen_base,
@@ -29,18 +33,44 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
     Only the first rank reads `init_from`, since every algorithm begins by broadcasting that rank's weights.
     """
     ranks = learners.fixed_group
-    if recipe.has_model_file:  # one rank of each host tries it, while the others wait
+    if recipe.has_model_file or isinstance(task, ShardableTask):  # some ranks wait while others check or load it
         ranks = ranks.without_timeout()
-    make_model = explaining_broken_imports()(task.make_model)
-    model = ranks.all_or_none(partial(seeded.make_model, recipe, make_model), "making the model")
+    mesh = None
+    if recipe.shard_model:
+        from horovod_dpsgd.training import sharding  # loads much of PyTorch
+
+        mesh = sharding.make_mesh(recipe, ranks)
+    make_whole = partial(seeded.make_model, recipe, explaining_broken_imports()(task.make_model))
+
+    def make_on_device() -> nn.Module:
+        with memory.loading_turn(recipe, task, learners, folder):
+            model = make_whole()
+            if mesh is None:
+                model.to(recipe.device)
+            else:
+                fsdp.shard(model, mesh)
+        return model
+
+    model = ranks.all_or_none(make_on_device, "making the model")
     if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
         place = best_model.follow_set_aside(recipe.init_from, folder)
-        ranks.without_timeout().by_first(partial(_load_earlier_run, model, task, place))
-    model.to(recipe.device)
+        whole = make_whole() if recipe.shard_model and ranks.rank == 0 else model
+        ranks.without_timeout().by_first(partial(_load_earlier_run, whole, task, place))
+        if recipe.shard_model:
+            _scatter(whole, model, ranks)
     if recipe.freeze_batch_norm is True:
         batch_norm.freeze(model)
     batch_norm.check(model, task, recipe, learners.size)
     return model
+
+
+def _scatter(whole: nn.Module, sharded: nn.Module, ranks: Learners) -> None:
+    """Give each rank its shards of the first rank's `whole` model, one tensor at a time. Collective."""
+    weights = whole.state_dict()
+    for key, own in sharded.state_dict().items():
+        value = weights[key] if ranks.rank == 0 else torch.empty(own.shape, dtype=own.dtype)
+        ranks.broadcast_(value)
+        local(own).copy_(part_of(value, own))
 
 
 def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:

@@ -20,6 +20,7 @@ from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recorded_task import RecordedTask
+from horovod_dpsgd.training.shardable_task import ShardableTask
 from horovod_dpsgd.training.startup import batch_norm, device, kernels, same_data, same_heldout, seeded
 from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
@@ -51,14 +52,15 @@ def prepare(
 
     folder, marker = ranks.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume), job))
     _check_shared(marker, ranks)
-    manifest = _newest_checkpoint(folder, ranks, args.resume_average) if args.resume else None
+    manifest = _newest_checkpoint(folder, recipe, ranks, args.resume_average) if args.resume else None
     if ranks.by_first(lambda: os.path.exists(folder / CONFIG) and run_folder.has_checkpoint(folder)):
         recipe.stored_run = folder
     elif recipe.init_from:  # other hosts need not have that run
         recipe.trained_before = ranks.by_first(partial(earlier_runs.trained_before, recipe))
 
     usual_batch = recipe.batch_size
-    recipe, task = device.choose(recipe, learners, partial(_build_task, make=make, learners=learners, folder=folder))
+    build_task = partial(_build_task, make=make, learners=learners, folder=folder)
+    recipe, task = device.choose(recipe, learners, build_task, folder)
     if recipe.batch_size != usual_batch and ranks.rank == learners.local_rank == 0:
         change = f"{recipe.batch_size} instead of the recipe's {usual_batch}"
         say(f"the global batch size is {change}, to suit {learners.size} ranks (--batch-size sets another)")
@@ -84,20 +86,25 @@ def _restore_files(folder: Path, recipe: Recipe, task: Task) -> None:
     run_folder.write_task(folder, task, model)
 
 
-def _newest_checkpoint(folder: Path, ranks: Learners, may_average: bool) -> checkpoint.Manifest | None:
+def _newest_checkpoint(folder: Path, recipe: Recipe, ranks: Learners, may_average: bool) -> checkpoint.Manifest | None:
     manifest = checkpoint.newest(folder / "checkpoints", say, ranks)
-    if manifest and manifest.learners != ranks.size and not may_average:
-        raise RecipeError(
-            f"{manifest.folder} was saved by {manifest.learners} learners, but this job has {ranks.size}: "
-            "--resume-average starts them from the mean"
-        )
-    return manifest
+    if not manifest or may_average:
+        return manifest
+    if manifest.learners != ranks.size:
+        problem = f"was saved by {manifest.learners} ranks, but this job has {ranks.size}"
+    elif not manifest.fits(members(recipe, ranks.node_of)):
+        problem = f"was sharded over the ranks {manifest.sharded_over}, but this job groups its ranks differently"
+    else:
+        return manifest
+    raise RecipeError(f"{manifest.folder} {problem}: --resume-average starts them from the mean")
 
 
 def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: Path) -> Task:
     """Return the task, which continues the stored run if there is one, and fit the recipe's batch to it. Collective."""
     ranks = learners.fixed_group.without_timeout()
     task = _open_task(recipe, make, learners, folder)
+    if recipe.shard_model and not isinstance(task, ShardableTask):
+        raise RecipeError(f"shard_model is for language models, and not for the task {recipe.task}")
     if isinstance(learners, ElasticLearners):
         record = same_data.record_of_job(task, recipe, learners.leader)
         if record:

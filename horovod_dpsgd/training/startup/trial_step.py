@@ -1,45 +1,52 @@
 """Try a training step and an evaluation on one rank's GPU, without communication, to find out whether the run fits."""
 
 import gc
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import islice
 from typing import cast
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.pytorch.batches import Batch, collected, count_samples, to_device
-from horovod_dpsgd.topology import Hierarchical
 from horovod_dpsgd.training.config import topology_choice
+from horovod_dpsgd.training.config.from_recipe import autocast
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import scored_batches
 from horovod_dpsgd.training.micro_batches import MicroBatches
-from horovod_dpsgd.training.startup import batch_norm, seeded
+from horovod_dpsgd.training.startup import batch_norm, memory, seeded, shard_stand_in
 from horovod_dpsgd.training.task import Task
 
 MARGIN = 0.1  # of the memory that a pass needs for a moment, for fragmentation and longer samples
 NCCL_BYTES = 500 * 10**6  # for a communicator, which a run of several ranks may create after the trial
 
 
-def least_accumulate(recipe: Recipe, task: Task, ranks: int, node_of: Sequence[int] = (), rank: int = 0) -> int:
+def least_accumulate(
+    recipe: Recipe,
+    task: Task,
+    ranks: int,
+    node_of: Sequence[int] = (),
+    rank: int = 0,
+    turn: Callable[[], AbstractContextManager[None]] = nullcontext,
+) -> int:
     """Return the least `accumulate` that the recipe allows and that fits. If there is none, raise what PyTorch does.
 
     Args:
-        node_of: The host of each rank, if the run has yet to choose its topology.
+        node_of: The host of each rank of the fixed group.
+        turn: Returns the context in which the whole model may be in host memory.
     """
-    model = seeded.make_model(recipe, task.make_model).to("cuda")
+    with turn():
+        model = seeded.make_model(recipe, task.make_model)
+        _reserved = _move_to_gpu(model, recipe, ranks, node_of)
     if recipe.freeze_batch_norm:
         batch_norm.freeze(model)
     network = cast(nn.Module, torch.compile(model)) if recipe.compile else model
-    settled = recipe.model_copy()
-    topology_choice.settle(settled, model, node_of)
-    copies = _copies_of_weights(settled, ranks)
     samples = recipe.batch_size // ranks
-    _reserved = [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
     batch = collected(task.largest_batch(samples))
-    if recipe.eval_own:
+    if recipe.shard_model:
+        _score_batch(model, task, shards=1, shard=0)  # the place of the gradients is reserved already
+    elif recipe.eval_own:
         evaluate(model, task, shards=1)
     else:
         evaluate(model, task, shards=ranks, shard=rank)  # a task may keep the first shard that it is asked for
@@ -48,36 +55,41 @@ def least_accumulate(recipe: Recipe, task: Task, ranks: int, node_of: Sequence[i
     for accumulate in (parts for parts in range(recipe.accumulate, most) if samples % parts == 0):
         # cuDNN and cuBLAS report a lack of memory as a plain RuntimeError. One with another cause recurs below
         with suppress(RuntimeError):
-            _step(network, task, batch, accumulate, recipe.amp, MARGIN, nccl_bytes)
+            _step(network, task, batch, accumulate, recipe, MARGIN, nccl_bytes)
             return accumulate
         gc.collect()
         torch.cuda.empty_cache()
-    _step(network, task, batch, most, recipe.amp, margin=0)  # a tight fit is better than the CPU
+    _step(network, task, batch, most, recipe, margin=0)  # a tight fit is better than the CPU
     return most
 
 
-def _copies_of_weights(recipe: Recipe, ranks: int) -> int:
-    """Return how many copies of the trained weights a run holds, beside the weights and their gradients."""
-    moments = int(recipe.momentum > 0) if recipe.optimizer == "sgd" else 2
-    if "topology" not in ALGORITHMS[recipe.algo].takes:
-        return moments + 1 + (recipe.noise_std > 0)  # the buckets of the all-reduce; the weights without noise
-    # Two messages, and the scratch space of mixing and of a mean
-    has_whole_copies = isinstance(recipe.compression, str) or recipe.topology == Hierarchical.name
-    exchange = 3 if ranks > 1 and has_whole_copies else 1
-    options = recipe.slow_momentum + 2 * (recipe.outer_lr is not None) + 2 * moments * recipe.mix_moments
-    return moments + exchange + options
+def _move_to_gpu(model: nn.Module, recipe: Recipe, ranks: int, node_of: Sequence[int]) -> list[Tensor]:
+    """Move the model, and return tensors that take the place of the optimizer's and the algorithm's memory."""
+    settled = recipe.model_copy()
+    if not recipe.stored_run:
+        topology_choice.settle(settled, model, node_of)
+    if recipe.shard_model:
+        shards = memory.count_shards(settled, node_of)
+        return shard_stand_in.convert(model, shards, memory.copies_of_weights(settled, ranks // shards))
+    model.to("cuda")
+    copies = memory.copies_of_weights(settled, ranks)
+    return [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
 
 
-@torch.no_grad()
 def evaluate(model: nn.Module, task: Task, shards: int, shard: int = 0) -> None:
     """Score a batch. While a run scores the mean, the learner's own weights take the place of the gradients."""
     _own_weights = [torch.empty_like(p) for p in model.parameters() if p.requires_grad]
+    _score_batch(model, task, shards, shard)
+
+
+@torch.no_grad()
+def _score_batch(model: nn.Module, task: Task, shards: int, shard: int) -> None:
     for batch in scored_batches(task, islice(task.shard_batches("heldout", shard, shards), 1), "cuda"):
         task.score(model.eval(), batch)
 
 
 def _step(
-    network: nn.Module, task: Task, batch: Batch, accumulate: int, amp: bool, margin: float, spare_bytes: int = 0
+    network: nn.Module, task: Task, batch: Batch, accumulate: int, recipe: Recipe, margin: float, spare_bytes: int = 0
 ) -> None:
     """Run a step once to let cuDNN choose its kernels, once to measure its memory, and once with the margin."""
     if not count_samples(batch):
@@ -92,7 +104,7 @@ def _step(
         for micro_batches in steps:
             network.train().zero_grad()
             for part in micro_batches[:2]:  # the second one runs beside the gradients of the first
-                with torch.autocast("cuda", torch.bfloat16, enabled=amp):
+                with autocast(recipe):
                     loss = task.loss(network, part)
                 loss.backward()
 

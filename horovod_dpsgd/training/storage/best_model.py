@@ -57,6 +57,18 @@ def _ranking(record: Record) -> tuple[float, ...]:
     return *record.get("chosen_by", {}).values(), record["loss"]
 
 
+def record_of(step: int, heldout: Heldout, task: Task) -> Record:
+    record = Record(step=step, loss=heldout.loss, error_percent=heldout.error_percent)
+    name = task.best_by
+    if isinstance(name, str) and name != "loss":  # a task may use this attribute for something else
+        figures = heldout.figures(task)
+        if name in figures:
+            record["chosen_by"] = {name: figures[name]}
+        else:
+            warn_once(f"the task's best_by, {name!r}, is none of its held-out figures, so the loss chooses {FILE}")
+    return record
+
+
 class BestModel:
     """Tracks the best evaluation of a run.
 
@@ -100,21 +112,22 @@ class BestModel:
 
     def update(self, step: int, heldout: Heldout, model: nn.Module, task: Task) -> bool:
         """Call it while `model` holds the weights that were evaluated. Returns whether they are the best so far."""
-        record = Record(step=step, loss=heldout.loss, error_percent=heldout.error_percent)
-        name = task.best_by
-        if isinstance(name, str) and name != "loss":  # a task may use this attribute for something else
-            figures = heldout.figures(task)
-            if name in figures:
-                record["chosen_by"] = {name: figures[name]}
-            else:
-                warn_once(f"the task's best_by, {name!r}, is none of its held-out figures, so the loss chooses {FILE}")
-        if self._writes and is_better(record, self._saved):
-            self._saved = record
+        record = record_of(step, heldout, task)
+        if self.would_save(record):
             state = {"record": record, "model": model.state_dict()}
             frozen_base.leave_out(state, model_folder.base_weights(self._run, model), None)
-            self._unwritten.append(copy_state(state))
-            self._writing.append(self._writer.submit(self._write))
+            self.save(copy_state(state))
         return self.note(record)
+
+    def would_save(self, record: Record) -> bool:
+        """Return whether this process should `save` the model of this evaluation."""
+        return self._writes and is_better(record, self._saved)
+
+    def save(self, state: dict[str, Any]) -> None:
+        """Start to write the "record" and the "model" of an evaluation. Training must not change these tensors."""
+        self._saved = state["record"]
+        self._unwritten.append(state)
+        self._writing.append(self._writer.submit(self._write))
 
     def wait(self) -> None:
         """Return when the file is written."""

@@ -4,6 +4,8 @@
 
 The folder counts as a checkpoint only when all files are complete and on disk, and the manifest, written last, has the
 size and the SHA-256 of each (as `sha256sum` prints it). All learners must see the same folder.
+
+A sharded run has a small such file for each rank. Its weights and moments are in the subfolder of `shard_files`.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -34,6 +36,7 @@ from horovod_dpsgd.training.storage import frozen_base, upgrade
 
 MANIFEST = "manifest.json"
 NAME = re.compile(r"step-\d{8,}")
+SHARD_FILE = re.compile(r"shards/\w+/(\.metadata|\w+\.distcp)")
 
 Keys = tuple[Any, ...]  # the path to a value in nested dictionaries
 
@@ -43,8 +46,10 @@ class Manifest:
     """The manifest of a checkpoint.
 
     Attributes:
+        learners: The number of ranks that have saved it.
         files: Size in bytes and SHA-256 by file name.
         data: The data set's fingerprint.
+        sharded_over: The ranks of each learner, if they have sharded its model.
     """
 
     folder: Path
@@ -53,6 +58,7 @@ class Manifest:
     files: dict[str, tuple[int, str]]
     data: dict[str, Any]
     is_temporary: bool = False
+    sharded_over: list[list[int]] | None = None
 
     @classmethod
     def read(cls, folder: Path) -> Manifest:
@@ -62,12 +68,24 @@ class Manifest:
             files = {str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()}
             step = int(keys["step"])
             learners = int(keys["learners"])
-            manifest = cls(folder, step, learners, files, dict(keys["data"]), keys["temporary"])
+            manifest = cls(folder, step, learners, files, dict(keys["data"]), keys["temporary"], keys["sharded_over"])
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
-        if set(files) != {file_name(rank) for rank in range(manifest.learners)}:
+        own_files = {name for name in files if not SHARD_FILE.fullmatch(name)}
+        if own_files != {file_name(rank) for rank in range(manifest.learners)}:
             raise ValueError(f"{MANIFEST} does not name the files of {manifest.learners} learners")
         return manifest
+
+    @property
+    def models(self) -> int:
+        """The number of models that its mean is taken over."""
+        return len(self.sharded_over) if self.sharded_over else self.learners
+
+    def fits(self, members: list[list[int]]) -> bool:
+        """Return whether each rank of a job can resume from its own state. `members` are the ranks of each learner."""
+        if self.sharded_over:
+            return self.sharded_over == members
+        return self.learners == sum(map(len, members))
 
     def damage(self, share: int = 0, shares: int = 1) -> str | None:
         """Return what is wrong with the files, or None. Checks every `shares`-th file from `share` on.
@@ -89,6 +107,18 @@ class Manifest:
         return None
 
 
+class Shards(NamedTuple):
+    """The sharded tensors of a new checkpoint.
+
+    Attributes:
+        members: The ranks of each learner.
+        write: Writes the tensors into the checkpoint's folder, and returns this rank's files. Collective.
+    """
+
+    members: list[list[int]]
+    write: Callable[[Path], list[Path]]
+
+
 def save(
     folder: Path,
     step: int,
@@ -97,6 +127,7 @@ def save(
     keep: int = 0,
     data: dict[str, float] | None = None,
     is_temporary: bool = False,
+    shards: Shards | None = None,
 ) -> Path:
     """Write all learners' `state` as the checkpoint of `step`. Collective.
 
@@ -120,10 +151,13 @@ def save(
     learners.barrier("the start of a checkpoint")
     file = partial / file_name(learners.rank)
     write_state(file, state | {"random": _random_state()})
-    written = learners.gather((file.name, (file.stat().st_size, sha256(file))))
+    files = [file]
+    if shards:
+        files += shards.write(partial)
+    written = learners.gather([(str(path.relative_to(partial)), (path.stat().st_size, sha256(path))) for path in files])
     if learners.rank == 0:
         about: dict[str, Any] = {"format": FORMAT, "step": step, "learners": learners.size, "temporary": is_temporary}
-        about |= {"data": data or {}, "files": dict(written)}
+        about |= {"data": data or {}, "sharded_over": shards and shards.members, "files": dict(chain(*written))}
         write_whole(partial / MANIFEST, json.dumps(about, indent=1) + "\n")
         old = _rename_for_deletion(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
         move_folder(partial, final)
@@ -203,8 +237,18 @@ def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
 
 def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:
     """Return the mean model of the checkpoint `manifest` as a state dict. Integer entries are rank 0's."""
+    if manifest.sharded_over:
+        return _mean_of_shards(manifest)
     means, _ = _means(read(manifest, rank)["algorithm"]["model"] for rank in range(manifest.learners))
     return _nested(means)
+
+
+def _mean_of_shards(manifest: Manifest) -> dict[str, torch.Tensor]:
+    from horovod_dpsgd.training.storage import shard_files  # slow to import
+
+    weights = shard_files.PartReader(manifest.folder, shard_files.MODEL).whole_mean()
+    first = read(manifest, 0)["algorithm"]
+    return {key: weights[name] for key, name in first["sharded_weights"].items()} | dict(first["model"])
 
 
 def _means(states: Iterable[dict[str, Any]]) -> tuple[dict[Keys, Any], Counter[Keys]]:

@@ -61,6 +61,6 @@ def extended(saved: SavedModel, model: Any) -> SavedModel:
     for key in (key for key in own if ROWS in key):
         rows = own[key].clone()
         if key in weights:
-            rows[[tokens.index(token) for token in earlier]] = weights[key]
+            rows[[tokens.index(token) for token in earlier]] = weights[key].to(rows)
         weights[key] = rows
     return replace(saved, weights=weights, left_out=left_out)

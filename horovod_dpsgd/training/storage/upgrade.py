@@ -109,7 +109,7 @@ def _with_legacy(keys: Keys, *names: str) -> Keys:
 
 def manifest(keys: Keys, path: Path) -> Keys:
     """Upgrade the manifest of a fixed group's checkpoint."""
-    return _apply({2: _adding(data={}), 13: _adding(temporary=False)}, keys, path)
+    return _apply({2: _adding(data={}), 13: _adding(temporary=False), 17: _adding(sharded_over=None)}, keys, path)
 
 
 def run_state(state: Keys) -> Keys:

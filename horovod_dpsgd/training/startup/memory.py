@@ -1,0 +1,151 @@
+"""Estimate the memory that a run needs for its weights, and say what to do if the GPUs or the hosts lack it."""
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+
+from horovod_dpsgd.algorithms import ALGORITHMS
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import cgroups, machine
+from horovod_dpsgd.system.processes import release_free_memory
+from horovod_dpsgd.topology import Hierarchical
+from horovod_dpsgd.training.config.from_recipe import members
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.result import counted
+from horovod_dpsgd.training.shardable_task import ModelSize, ShardableTask
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.task import Task
+
+USABLE = 0.85  # of a GPU, in the advice. The rest is left for activations, gathered layers and CUDA itself
+LORA = "--set model_options.lora_rank=8 --set model_options.base_dtype=bfloat16"
+
+
+@contextmanager
+def loading_turn(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> Iterator[None]:
+    """Let the ranks of a host run the block one at a time, if it builds a large model and then moves or shards it.
+
+    Otherwise the host would hold a whole model for each of its ranks.
+    """
+    if not isinstance(task, ShardableTask) or (recipe.device == "cpu" and not recipe.shard_model):
+        yield
+        return
+    with run_folder.writing(folder, f"model-{learners.fixed_group.group.host}"):
+        yield
+        release_free_memory()
+
+
+def copies_of_weights(recipe: Recipe, ranks: int) -> int:
+    """Return how many copies of its trained weights a rank holds, beside the weights and their gradients."""
+    moments = _moments(recipe)
+    if "topology" not in ALGORITHMS[recipe.algo].takes:
+        return moments + 1 + (recipe.noise_std > 0)  # the buckets of the all-reduce; the weights without noise
+    # Two messages, and the scratch space of mixing and of a mean
+    has_whole_copies = isinstance(recipe.compression, str) or recipe.topology == Hierarchical.name
+    exchange = 3 if ranks > 1 and has_whole_copies else 1
+    options = recipe.slow_momentum + 2 * (recipe.outer_lr is not None) + 2 * moments * recipe.mix_moments
+    return moments + exchange + options
+
+
+def _moments(recipe: Recipe) -> int:
+    return int(recipe.momentum > 0) if recipe.optimizer == "sgd" else 2
+
+
+def count_shards(recipe: Recipe, node_of: Sequence[int]) -> int:
+    """Return among how many ranks a model is divided."""
+    return len(members(recipe, node_of)[0]) if recipe.shard_model else 1
+
+
+class Budget:
+    """Compares the size of a run's model with this rank's GPU and host. Create it before any rank builds the model."""
+
+    def __init__(self, recipe: Recipe, size: ModelSize, learners: Learners) -> None:
+        self._recipe = recipe
+        self._size = size
+        self._learners = learners
+        self._shards = count_shards(recipe, learners.node_of)
+        self._host = learners.hosts[learners.rank]
+        self._host_bytes = min(machine.free_memory(), cgroups.free_memory())
+        self._gpu_bytes = 0
+        if torch.cuda.is_available():
+            index = learners.local_rank % torch.cuda.device_count()
+            self._gpu_bytes = torch.cuda.get_device_properties(index).total_memory
+
+    @classmethod
+    def of(cls, recipe: Recipe, task: Task, learners: Learners) -> "Budget | None":
+        """Return the run's budget, or None if its task cannot tell the size of the model in advance."""
+        size = task.estimate_model_size() if isinstance(task, ShardableTask) else None
+        return cls(recipe, size, learners) if size else None
+
+    def _rank_bytes(self, copies: int) -> int:
+        """Return what a rank needs for weights, gradients and further `copies` of the trained weights."""
+        return (self._size.nbytes + (1 + copies) * self._size.trained_bytes) // self._shards
+
+    def lack_on_gpu(self) -> str | None:
+        """Return why the run certainly does not fit this rank's GPU, which saves loading the model for a trial."""
+        least = self._rank_bytes(_moments(self._recipe))
+        if least <= self._gpu_bytes:
+            return None
+        sizes = f"each has {_gb(self._gpu_bytes)}, and a rank needs over {_gb(least)}"
+        return f"the GPUs of {self._host} would run out of memory, since {sizes}"
+
+    def check_loading(self) -> None:
+        """Raise MachineError if this host cannot hold the trained weights once, as a rank does to build the model."""
+        if self._size.trained_bytes > self._host_bytes:
+            raise self._refusal(f"building it takes {_gb(self._size.nbytes)} of host memory")
+
+    def check_cpus(self, gpu_obstacle: str | None) -> None:
+        """Raise MachineError if the ranks of this host cannot train in its memory.
+
+        Args:
+            gpu_obstacle: Why the run cannot use the GPUs. None if there are none: the user then expects the CPUs, so
+                only what is certain counts. Ranks may share a frozen base, for one, by mapping the same file.
+        """
+        ranks = self._learners.local_size
+        if gpu_obstacle:
+            needed = ranks * self._rank_bytes(copies_of_weights(self._recipe, self._learners.size))
+            opening = f"{gpu_obstacle}. On the CPUs"
+        else:
+            needed = ranks * (2 + _moments(self._recipe)) * self._size.trained_bytes // self._shards
+            opening = "on the CPUs"
+        if needed > self._host_bytes:
+            raise self._refusal(f"{opening}, {counted(ranks, 'rank')} would need {_gb(needed)}")
+
+    def _refusal(self, need: str) -> MachineError:
+        return MachineError(
+            f"a model of {self._size.weights:,} weights does not fit: {need}, but {self._host} has "
+            f"{_gb(self._host_bytes)} free. {self.advice()} (--device cpu or --device cuda skips this check)"
+        )
+
+    def advice(self) -> str:
+        """Return a sentence with the options that would fit, and what a rank would need with each."""
+        available = USABLE * (self._gpu_bytes or self._host_bytes / self._learners.local_size)
+        fitting = [f"{option} ({_gb(need)} per rank)" for option, need in self._options().items() if need <= available]
+        if not fitting:
+            return "Use a smaller model, or more memory"
+        return f"This would fit: {', or '.join(fitting)}"
+
+    def _options(self) -> dict[str, int]:
+        """Return the options that would save memory, with the bytes that a rank would then need."""
+        recipe = self._recipe
+        size = self._size
+        options = {}
+        ranks = self._learners.fixed_group
+        if size.trained_bytes and size.nbytes <= self._host_bytes and ranks is self._learners:
+            copies = copies_of_weights(recipe, ranks=1)  # as with the compression that `topology: auto` chooses
+            learner_bytes = self._rank_bytes(copies) * self._shards
+            if not recipe.shard_model and ranks.local_size > 1:
+                options["--set shard_model=true"] = learner_bytes // ranks.local_size
+            elif self._shards < ranks.size:
+                options[f"--set shard_model=true --set ranks_per_learner={ranks.size}"] = learner_bytes // ranks.size
+        base_bytes = size.weights * torch.bfloat16.itemsize
+        if recipe.model_options.get("pretrained") and base_bytes < size.nbytes:
+            unsharded = " --set shard_model=false" if recipe.shard_model else ""
+            options[LORA + unsharded] = base_bytes
+        return options
+
+
+def _gb(nbytes: float) -> str:
+    return f"{nbytes / 1e9:,.1f} GB"
