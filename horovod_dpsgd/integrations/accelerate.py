@@ -54,11 +54,12 @@ class DecentralizedAccelerator(Accelerator):
     """An `Accelerator` that prepares optimizers for DPSGD, and does not wrap models in DistributedDataParallel.
 
     `save_state`, `save_model` and `get_state_dict` give the mean of the learners' weights. Like `averaged`, they are
-    collective: every learner must call them.
+    collective: every rank must call them.
 
     Args:
-        *args: those of `Accelerator`.
-        **kwargs: those of `Accelerator`, and those of `DecentralizedOptimizer` except `optimizer` and `model`.
+        *args: The positional arguments of `Accelerator`.
+        **kwargs: The keyword arguments of `Accelerator`, and those of `DecentralizedOptimizer` except `optimizer` and
+            `model`.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -107,7 +108,7 @@ class DecentralizedAccelerator(Accelerator):
         """Inside the block the prepared models, and `others`, hold the mean of all learners. Collective.
 
         Args:
-            *others: more to average, as for `DecentralizedOptimizer.averaged`.
+            *others: Additional weights to average, as for `DecentralizedOptimizer.averaged`.
         """
         return self.mean.on(*others)
 

@@ -84,13 +84,14 @@ class Environment(LightningEnvironment):
 class DecentralizedStrategy(DDPStrategy):
     """Lightning's DDPStrategy without DistributedDataParallel: each learner trains its own model.
 
-    Every process that the launcher starts is a learner. The Trainer's `devices` and `num_nodes` do not change that.
+    Every process that the launcher starts is one rank of the job. The Trainer's `devices` and `num_nodes` do not change
+    that.
 
     Args:
-        **options: the arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
+        **options: The arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
 
     Raises:
-        MachineError: in an elastic job.
+        MachineError: If the job is elastic.
     """
 
     def __new__(cls, *_args: Any, **options: Any) -> DecentralizedStrategy:
@@ -187,7 +188,7 @@ class DecentralizedStrategy(DDPStrategy):
         """Inside the block the module, and `others`, hold the mean of all learners. Collective.
 
         Args:
-            *others: more to average, as for `DecentralizedOptimizer.averaged`.
+            *others: Additional weights to average, as for `DecentralizedOptimizer.averaged`.
         """
         return self.mean.on(*others)
 

@@ -11,7 +11,7 @@ from horovod_dpsgd.script.reader import set_epoch
 
 
 class PreparedOptimizer(AcceleratedOptimizer):
-    """Wraps a `DecentralizedOptimizer`. Its loops continue where the job is, after `load_state` or on a new learner."""
+    """A prepared `DecentralizedOptimizer`. Its loops continue at the job's step after `load_state` or a late join."""
 
     @property
     def step_was_skipped(self) -> bool:
@@ -29,7 +29,8 @@ class PreparedOptimizer(AcceleratedOptimizer):
         Args:
             count: The number of epochs of the whole run.
             loader: The prepared training loader.
-            steps: The optimizer steps of an epoch. By default those of one pass, with `gradient_accumulation_steps`.
+            steps: The number of optimizer steps per epoch. The default is one pass over the loader, taking
+                `gradient_accumulation_steps` into account.
         """
         self.optimizer._run.begin_training()
         loader = seekable(loader)

@@ -38,11 +38,11 @@ GATHER_REWARDS = {"GRPOTrainer", "AsyncGRPOTrainer", "RLOOTrainer"}  # of TRL. A
 def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]:
     """Return a subclass of `trainer` (Trainer or a subclass of it) that trains by DPSGD. Collective.
 
-    Call it before you create `TrainingArguments`: they look for other processes.
+    Call it before you create `TrainingArguments`, whose constructor detects the distributed setup.
 
     Args:
-        trainer: the class to derive from.
-        **options: the arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
+        trainer: The class to derive from.
+        **options: The arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
     """
     warn_if_older(transformers, "4.56")
     if processes.is_elastic() and not hasattr(Trainer, "set_initial_training_values"):  # see ElasticTrainer

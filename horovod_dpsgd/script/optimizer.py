@@ -50,12 +50,13 @@ if TYPE_CHECKING:
 class DecentralizedOptimizer(Wrapper):
     """Wrap an optimizer so that `step()` averages the weights with a partner, and then applies the local update.
 
-    All learners start from the weights, buffers and optimizer state that rank 0 has at the first step, or from
-    their mean if a closed optimizer has trained the model before. After that their weights differ, so evaluate and save
-    inside `averaged()`. Attributes that this class does not define are forwarded to the wrapped optimizer. With
-    `DPSGD_ALGO=ssgd` in rank 0's environment, gradients are averaged instead of weights, as under DDP.
+    All learners start from the weights, buffers and optimizer state that rank 0 has at the first step. If the model was
+    trained before by a wrapper that is now closed, they start from the learners' mean instead. From then on their
+    weights differ, so evaluate and save inside `averaged()`. Attributes that this class does not define are forwarded
+    to the wrapped optimizer. With `DPSGD_ALGO=ssgd` in rank 0's environment, gradients are averaged instead of weights,
+    as under DDP.
 
-    The constructor and `step()` are collective: every learner must call them, in the same order.
+    The constructor and `step()` are collective: every rank must call them, in the same order.
 
     The arguments from `named_parameters` on are those of `hvd.DistributedOptimizer`, so that a Horovod script can keep
     them. Other scripts need none of them.
@@ -72,9 +73,9 @@ class DecentralizedOptimizer(Wrapper):
         stall_timeout: Abort the job if a learner waits this many seconds for another (default: 300). 0 waits forever.
         compression: A number N, such as 64, makes each exchange send at most 1/N of the weights' float32 size. With
             `"bfloat16"`, all weights are sent, rounded. With `"auto"`, which needs `asynchronous`, each pair sends what
-            its link carries in about a step. With `"hierarchical"` it must be a number N: the learners of a host
-            average all weights, and hosts exchange 1/N of them. `hvd.Compression.fp16` stands for `"bfloat16"`, and
-            `hvd.Compression.none` for `"none"`.
+            its link carries in about a step. The topology `"hierarchical"` takes `"none"` or a number N: the learners
+            of a host average all weights, and hosts exchange 1/N of them. `hvd.Compression.fp16` stands for
+            `"bfloat16"`, and `hvd.Compression.none` for `"none"`.
         local_steps: The number of steps per exchange. Nothing is sent in between.
         mixing_strength: The fraction of the way that the weights move to the average, or a function of the step.
         mix_after_update: Update first and average afterwards. The exchange then does not overlap with the computation.
@@ -86,13 +87,14 @@ class DecentralizedOptimizer(Wrapper):
         mesh: For a model that is sharded with `fully_shard`, the mesh across its replicas, such as `mesh["replicate"]`.
             An elastic job needs none, because each learner holds one replica.
         mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
-        rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, and Adam's second
-            moment as many samples. It has no effect on SGD. Start from your learning rate and betas. With many
-            learners, a lower learning rate or `slow_momentum` gives a lower loss. `None` is like `False`, but logs a
-            hint if `True` would help.
+        rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, and estimate Adam's
+            second moment from as many samples as under DDP. It has no effect on SGD. Start from your learning rate and
+            betas. With many learners, a lower learning rate or `slow_momentum` gives a lower loss. `None` is like
+            `False`, but logs a hint if `True` would help.
         ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
-            their gradients as under DDP, and together send one model per exchange. `None` is like 1, but logs a hint if
-            `topology="auto"` would send less. In an elastic job the command's `--ranks-per-learner` decides.
+            their gradients as under DDP, and together send one copy of the weights per exchange. `None` is like 1, but
+            logs a hint if other options would send less between hosts. In an elastic job the command's
+            `--ranks-per-learner` decides.
         local_checkpoints: Let each learner save its own state in the periodic checkpoints of `checkpointing`, Trainer
             and accelerate. No weights are sent, so nobody waits for a slow link. The final model is still the mean.
         slow_momentum: Spread most of each update over many steps, so that learners drift apart less. It helps runs of
@@ -110,7 +112,7 @@ class DecentralizedOptimizer(Wrapper):
     Raises:
         ValueError: If an argument is invalid, the learners' models or topologies differ, the model or optimizer
             communicates between ranks itself, or `rescale_updates` or `slow_momentum` does not support the optimizer.
-            Also if the script has started Horovod with other ranks than the job's.
+            Also if the script has started Horovod on a different set of ranks than the job's.
         MachineError: If the learners cannot connect, or `asynchronous` lacks MPI or shared memory.
     """
 
@@ -322,14 +324,16 @@ class DecentralizedOptimizer(Wrapper):
         """Start sending this step's weights to the partners, unless that has already happened.
 
         If your script changes the weights in every forward pass, call it after the change, so that the transfer
-        overlaps with the backward pass. If weights change after they were published, it is ignored for 20 exchanges.
+        overlaps with the backward pass. If weights change after they were published, this method is ignored for the
+        next 20 exchanges.
         """
         self.participant.publish_if_safe()
 
     def no_sync(self) -> AbstractContextManager[None]:
         """Inside the block the ranks of a learner accumulate gradients without averaging them, as in DDP's `no_sync()`.
 
-        It is for `ranks_per_learner` with a model that has no DDP. The next backward pass outside the block averages.
+        Use it with `ranks_per_learner` if the model is not wrapped in DDP. The next backward pass outside the block
+        averages the gradients.
         """
         return self.participant.replica.no_sync()
 
@@ -383,8 +387,9 @@ class DecentralizedOptimizer(Wrapper):
         Args:
             count: The number of epochs of the whole run.
             loader: This learner's batches: a `DataLoader` or any other iterable.
-            steps: The steps of an epoch, equal on all learners. By default `len(loader)`. If they take less than a
-                pass over the loader, or it has no length, each epoch continues where the last one has stopped.
+            steps: The number of steps per epoch, which must be the same on all learners (default: `len(loader)`). If an
+                epoch is shorter than a pass over the loader, or the loader has no length, each epoch continues where
+                the previous one stopped.
         """
         run = self._run
         epochs = Epochs(loader, steps, run.progress, lambda: self.steps_taken, run.reader)
@@ -393,15 +398,16 @@ class DecentralizedOptimizer(Wrapper):
     def intervals(
         self, steps: int, loader: Any, every: int, accumulate: int | None = None, batch_size: int | None = None
     ) -> Iterator[Iterator[tuple[int, Any]]]:
-        """Yield the intervals that are left of a run by steps. Each yields `(step, batch)`, with the job's step.
+        """Yield the remaining intervals of a step-based run. Each yields `(step, batch)`, with the job's step.
 
-        An interval ends at the same step on all learners, so evaluate after it. The loader is read on across intervals,
-        resumes and replacements, and is restarted only when it is exhausted. Do not also read from it yourself.
+        An interval ends at the same step on all learners, so evaluate after it. The loader keeps its position across
+        intervals, resumes and replacements, and is restarted only when it is exhausted. Do not also read from it
+        yourself.
 
         Args:
             steps: The number of optimizer steps of the whole run.
             loader: This rank's batches: any iterable, or a function that takes the number of batches to skip and
-                returns one. If its sampler or dataset has `set_epoch`, that is called for each new pass.
+                returns an iterable. If its sampler or dataset has `set_epoch`, that is called for each new pass.
             every: The number of steps in an interval. The last one may be shorter.
             accumulate: The number of micro-batches in a step. If it is given, an interval yields `(step, batches)`,
                 where `batches` is an iterator over them. Call `step()` once after it.
@@ -427,10 +433,11 @@ class DecentralizedOptimizer(Wrapper):
         return self._run.is_first
 
     def latest_mean(self, name: str, value: float | torch.Tensor) -> float:
-        """Return the mean of `value` and of the other learners' latest values of this name. It waits for nobody.
+        """Return the mean of `value` and the latest values that other learners reported as `name`, without blocking.
 
-        Use it for logging, and call it on all learners. Their values may be half a second and a step old, so the result
-        differs between learners. Of a learner with several ranks only the first rank counts on the first learner.
+        Use it for logging, and call it on all learners. The others' values may be up to half a second plus one step
+        old, so the result differs between learners. If learners have several ranks, values are not averaged within a
+        learner: the rank with `is_first` gets the mean over the first rank of each learner.
 
         Args:
             name: What the value is, such as `"loss"`.
@@ -441,7 +448,7 @@ class DecentralizedOptimizer(Wrapper):
             return self._run.latest_means.mean(name, number)
 
     def register_state(self, *things: Any) -> None:
-        """Add objects to what `checkpointing` saves, and to what a new learner of an elastic job takes over.
+        """Register objects whose state is saved by `checkpointing`, and sent to new learners of an elastic job.
 
         Args:
             *things: Objects with `state_dict` and `load_state_dict`: a scheduler, a `GradScaler`, a moving average.
@@ -454,16 +461,17 @@ class DecentralizedOptimizer(Wrapper):
     ) -> AbstractContextManager[None]:
         """Resume from the checkpoint in `folder`, and keep it up to date while the `with` block trains. Collective.
 
-        It holds the mean of the learners' weights, the optimizer's state and all that is registered. It is also saved
-        at the end of the block, and on SIGTERM, SIGINT, SIGUSR1 and SIGUSR2, which then have their usual effect. A
-        damaged checkpoint is skipped. For slow links see `local_checkpoints`.
+        The checkpoint holds the mean of the learners' weights, the optimizer's state and all registered objects. It is
+        also saved at the end of the block, and on SIGTERM, SIGINT, SIGUSR1 and SIGUSR2, which then have their usual
+        effect, except that training continues after SIGUSR1. A damaged checkpoint is skipped. For slow links see
+        `local_checkpoints`.
 
         Args:
             folder: A folder for this run alone. It is created if needed.
             every: The number of steps between two checkpoints.
-            omit_frozen: Leave a large frozen base, such as LoRA's, out of the checkpoints of an elastic job. A fixed
-                group always does.
-            keep: The number of newest checkpoints that stay in the folder, or 0 for all.
+            omit_frozen: Leave a large frozen base model, as with LoRA, out of the checkpoints of an elastic job. A
+                fixed group always does.
+            keep: The number of most recent checkpoints to keep, or 0 for all.
             minutes: Also save when the last checkpoint is this old. `"auto"` is five minutes, or longer if saving would
                 take more than 2 % of the time. 0 disables it.
         """
@@ -473,15 +481,16 @@ class DecentralizedOptimizer(Wrapper):
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.
 
-        Changes to weights and buffers in the block are undone. Only a frozen base of more than 16 MiB is not: if the
-        block changes it, as by merging an adapter, the next `step()` raises `RuntimeError`. If the block also removes
-        the adapter, as peft's `merge_and_unload()` does, a base of any size keeps its changes.
+        Changes to weights and buffers are undone when the block ends. The exception is a frozen base model of more than
+        16 MiB: if the block changes it, for example by merging an adapter, the next `step()` raises `RuntimeError`. If
+        the block also removes the adapter, as peft's `merge_and_unload()` does, a base of any size keeps its changes.
 
-        Others wait without a time limit for a learner in the block.
-        If `compression` is a number or `"auto"`, the mean is rounded a little, and equally on all learners.
+        The stall timeout does not apply while a learner is inside the block. If `compression` is a number or `"auto"`,
+        the mean has a small rounding error, which is the same on all learners.
 
         Args:
-            *others: More to average, such as a moving average: modules, tensors, and lists or dictionaries of them.
+            *others: Additional weights to average, such as a moving average: modules, tensors, and lists or
+                dictionaries of them.
         """
         leaves = list(mean.leaves_of(others))  # a generator can be read only once
         if self._script_check:
@@ -515,7 +524,7 @@ class DecentralizedOptimizer(Wrapper):
         To resume exactly, save it on every learner. A plain PyTorch optimizer can load it too.
 
         `torch.distributed.checkpoint` saves each tensor from a different rank, so it gets rank 0's state on all ranks.
-        Its call is collective, unless only rank 0 makes it.
+        When it calls this method, the call is collective, unless only rank 0 makes it.
         """
         participant = self.participant
         participant.replica.refresh()
@@ -539,8 +548,8 @@ class DecentralizedOptimizer(Wrapper):
         """Load a `state_dict` from this class, with its weights, or from a plain optimizer.
 
         If every learner loads its own state, all resume exactly. If all load the same one, or only rank 0 loads one
-        before the first step, all resume from rank 0's. Any other combination raises `ValueError` at the next step.
-        The state of an earlier version is upgraded, and one of a newer format raises `DataError`.
+        before the first step, all resume from rank 0's. Any other combination raises `ValueError` at the next step. A
+        state from an earlier version is upgraded, and a state in a newer format raises `DataError`.
         """
         with self._inside("load_state_dict()"):
             if state_dict:

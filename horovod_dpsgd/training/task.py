@@ -30,8 +30,8 @@ class Score(NamedTuple):
         samples: The number of predictions.
         groups: The same sums for each of `Task.groups`.
         other_errors: The number of errors for each of `Task.other_errors`.
-        errors_among: What `errors`, and then each of `other_errors`, is divided by, if not by `samples`. A loss per
-            token may so stand beside errors per word.
+        errors_among: The denominators for `errors` and for each of `other_errors`, in that order, if they are not
+            `samples`. This lets a task report its loss per token and its errors per word.
     """
 
     loss: float
@@ -54,7 +54,7 @@ class Task(ABC):
 
     Attributes:
         samples: The size of the training set.
-        classes: The number of classes K. Leave it at 0 if the task is no classification.
+        classes: The number of classes K. Leave it at 0 if this is not a classification task.
         data: The name of the data set in results.
         heldout_samples: The size of the held-out set, for the progress bar; `None` if unknown.
         interim_samples: If set, evaluations during training read the part `"interim"`, a subset of the held-out set
@@ -101,7 +101,7 @@ class Task(ABC):
 
     @abstractmethod
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
-        """Yield unaugmented batches with every `shards`-th sample of `part` from `shard` on.
+        """Yield unaugmented batches with every `shards`-th sample of `part`, starting at index `shard`.
 
         `part` is "train" or "heldout", or "interim" if `interim_samples` is set.
         """
@@ -115,22 +115,23 @@ class Task(ABC):
         """Return the summed losses and errors of `model` on an evaluation `batch`."""
 
     def micro_batches(self, batch: Batch, parts: int) -> list[Batch]:
-        """Cut a batch into those on which `loss` or `score` is called, before it is copied to the device.
+        """Split a batch into the micro-batches for `loss` or `score`, before it is copied to the device.
 
-        In a step, each has its own forward and backward pass, and its loss is weighted by its share of the samples.
-        Ranks need not have equally many. The default keeps the order of the samples. Override it to group samples of
-        similar length, or to keep rows together in fields of different lengths. Then put the largest first, because
-        the trial on a GPU runs only two. Diagnostics also call `loss` on small batches that were not cut.
+        In a step, each micro-batch has its own forward and backward pass, and its loss is weighted by its share of the
+        samples. The number of micro-batches may differ between ranks. The default keeps the order of the samples.
+        Override it to group samples of similar length, or to keep rows together in fields of different lengths. Then
+        put the largest first, because the check for enough GPU memory runs only the first two. Diagnostics also call
+        `loss` on small batches that were not split.
 
         Args:
-            batch: A batch of `train_batches` or `shard_batches`, which is not empty.
-            parts: The recipe's `accumulate`, or 1 in evaluation. To save that much memory, a micro-batch should have at
-                most 1 / `parts` of the samples, rounded up.
+            batch: A nonempty batch from `train_batches` or `shard_batches`.
+            parts: The recipe's `accumulate`, or 1 in evaluation. To save memory as intended, a micro-batch should have
+                at most `1 / parts` of the samples, rounded up.
         """
         return split(batch, parts)
 
     def largest_batch(self, samples: int) -> Batch:
-        """Return a training batch of this many `samples`, on which a run tries whether a step fits its GPU.
+        """Return a training batch of this many `samples`, which is used to check that a step fits in GPU memory.
 
         The default takes the first samples. Override it if some need more memory than others, as longer texts do.
         """
@@ -165,7 +166,7 @@ class Task(ABC):
         The default is "top-1 91.20 %, top-5 99.10 %" for a classifier, and "error 8.80 %" for a task without classes.
 
         Args:
-            figures: The evaluation, as `heldout` in `result.json` has it.
+            figures: The metrics of the evaluation, in the format of `heldout` in `result.json`.
         """
         parts = []
         error = figures["error_percent"]
@@ -193,7 +194,7 @@ class Task(ABC):
         """Read what `save_config` wrote to `folder`, if anything. Called before `make_model` when a run is resumed."""
 
     def save_data_record(self, folder: Path) -> None:  # noqa: B027 (optional)
-        """Write which data the task has found to `folder`, whenever a run starts or resumes.
+        """Write a record of the task's data to `folder`. Called whenever a run starts or resumes.
 
         The folder is `.horovod_dpsgd` in `Recipe.stored_run`, and is not exported.
         """
@@ -201,14 +202,15 @@ class Task(ABC):
     def check_init_from(self, folder: Path) -> None:  # noqa: B027 (optional)
         """Raise `UserError` if the weights of another run, whose `save_config` wrote `folder`, do not suit this task.
 
-        Names and shapes are checked already. Override it for what they do not show, such as another tokenizer.
+        Names and shapes are checked already. Override it to detect other mismatches, such as a different tokenizer.
         """
 
     def loading_code(self, model: nn.Module, single_file: bool) -> str:
         """Return the Python code that `export` prints: it loads the exported `model` and prepares its inputs.
 
-        The code may use two variables: `folder`, the path of the files of `save_config` as a string, and `state_dict`,
-        the exported weights. It is empty if the model cannot be loaded from that kind of export.
+        The code may use two variables: `folder`, the path (a string) of the folder that `save_config` wrote, and
+        `state_dict`, the exported weights. Return an empty string if the model cannot be loaded from that kind of
+        export.
 
         Args:
             model: The model that was passed to `save_config`.
