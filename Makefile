@@ -52,7 +52,7 @@ help:
 	@echo "make test-nccl   build Horovod with NCCL in build/horovod-nccl, and train with it on simulated GPUs"
 	@echo "make soak   only what make test leaves out: slow tests, and the long forms of others"
 	@echo "make lint   ruff and its formatter, mypy and import-linter"
-	@echo "make reference   write the public signatures and docstrings into docs/reference.md"
+	@echo "make reference   update the API reference and the lists of commands and options in docs/"
 	@echo "make docs   build the site in build/site; a broken link is an error"
 	@echo "make samples COMMIT=HEAD   let a commit write the small runs and states that make test resumes"
 	@echo "make dist   build and check the sdist and the wheel, in dist/"
@@ -133,8 +133,9 @@ $(TOOLS)/installed: tools/requirements.txt
 	$(IN_TOOLS) pip install -q -r $<
 	touch $@
 
-reference:
-	$(PYTHON) tools/api_reference.py
+reference: env
+	$(IN_VENV) python tools/api_reference.py
+	$(IN_VENV) PYTHONPATH=. python tools/program_reference.py
 
 docs: $(TOOLS)/installed
 	rm -rf build/pages && mkdir -p build/pages && ln -sr $(SITE) build/pages

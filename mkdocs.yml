@@ -13,7 +13,7 @@ nav:
       - "Tutorial: images, text, speech": docs/tutorial-programs.md
       - "Tutorial: fault tolerance": docs/tutorial.md
       - A first run on two hosts: docs/two-hosts.md
-      - Concepts: docs/concepts.md
+      - Concepts and glossary: docs/concepts.md
       - Choosing the options: docs/choosing.md
       - Would DPSGD help?: docs/headroom.md
       - Examples: examples/README.md
@@ -37,8 +37,8 @@ nav:
   - Training commands:
       - Recipes, data and runs: docs/training.md
       - Images and speech: docs/data.md
-      - Text: benchmarks/nlp/README.md
-      - Acoustic models: benchmarks/asr/README.md
+      - Text: docs/text.md
+      - Acoustic models: docs/acoustic-models.md
       - Fine-tuning: docs/fine-tuning.md
       - Fine-tuning Whisper: docs/whisper.md
       - Evaluating and predicting: docs/inference.md
@@ -46,8 +46,9 @@ nav:
   - Troubleshooting: docs/troubleshooting.md
   - Reference:
       - API: docs/reference.md
-      - Exit statuses, signals and monitoring: docs/commands.md
+      - Commands and environment variables: docs/commands.md
       - Recipe keys: docs/recipe-keys.md
+      - Data and model options: docs/options.md
       - Stored formats: docs/formats.md
       - Special cases: docs/special-cases.md
       - Side effects: docs/side-effects.md

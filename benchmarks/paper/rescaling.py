@@ -1,6 +1,6 @@
 """Experiments on whether `rescale_updates` gives SSGD's model at SSGD's learning rate, in fine-tuning.
 
-None of these tasks was used to choose the rule. results/quality/README.md has the commands.
+None of these tasks was used to choose the rule. benchmarks/README.md has the commands.
 """
 
 from collections.abc import Sequence

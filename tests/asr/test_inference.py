@@ -197,6 +197,7 @@ def test_the_manual_s_commands_let_kaldi_decode_words(tmp_path):
         for name, words in sentences.items():
             soundfile.write(data / f"{name}.wav", spoken(*words), RATE)
     subprocess.run(["bash", REPOSITORY / "tests/asr/programs/monophones.sh"], cwd=tmp_path, check=True)
-    (commands,) = re.findall(r"```bash\n(.*?)```", (REPOSITORY / "benchmarks/asr/README.md").read_text(), re.DOTALL)
+    section = (REPOSITORY / "docs/acoustic-models.md").read_text().partition("# Decoding words with Kaldi")[2]
+    (commands,) = re.findall(r"```bash\n(.*?)```", section, re.DOTALL)
     printed = subprocess.check_output(["bash", "-euc", commands], cwd=tmp_path, text=True)
     assert float(re.search(r"%WER (\S+)", printed)[1]) <= 10

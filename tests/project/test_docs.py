@@ -10,7 +10,9 @@ from typing import get_args
 import pytest
 from conftest import REPOSITORY
 
-from horovod_dpsgd import __version__, mixing
+from benchmarks.common.options import Options, of_function
+from benchmarks.cv.models import MODELS
+from horovod_dpsgd import __version__, console, mixing
 from horovod_dpsgd.training.config.recipe import Legacy, Recipe
 
 FOLDERS = ("docs", "examples", "results", "benchmarks", "hostfiles", "patches")
@@ -23,9 +25,12 @@ def prose(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """The anchors that GitHub and the site give to the headings."""
-    headings = re.findall(r"^#+ (.*)", prose(page), re.MULTILINE)
-    return {re.sub(r"[^\w -]", "", re.sub(r"]\(.*?\)", "", heading.lower())).replace(" ", "-") for heading in headings}
+    """The anchors that GitHub and the site give to the headings, and those that moved sections have left behind."""
+    found = set(re.findall(r'<a id="(.*?)">', prose(page)))
+    for heading in re.findall(r"^#+ (.*)", prose(page), re.MULTILINE):
+        without_links = re.sub(r"]\(.*?\)", "", heading.lower())
+        found.add(re.sub(r"[^\w -]", "", without_links).replace(" ", "-"))
+    return found
 
 
 def test_relative_links_and_anchors_resolve():
@@ -129,6 +134,60 @@ def test_the_reference_describes_every_argument(api_reference):
             for argument in undescribed(function, ast.get_docstring(holder)):
                 missing.append(f"{entry.name}.{function.name}: {argument}")
     assert entries and not missing, "\n".join(missing)
+
+
+@pytest.fixture
+def program_reference(monkeypatch):
+    monkeypatch.syspath_prepend(REPOSITORY / "tools")
+    return importlib.import_module("program_reference")
+
+
+def test_the_lists_of_commands_and_options_are_current(program_reference):
+    for path in program_reference.PAGES:
+        page = path.read_text()
+        assert page == program_reference.updated(page), f"{path.name} is out of date: run `make reference`"
+
+
+def test_a_table_of_options_follows_the_code_and_keeps_its_descriptions(program_reference):
+    page = """<!-- options: benchmarks.common.lora.Tuning -->
+| `pretrained` | `7` | Written by hand. |
+| `removed` | `1` | It is gone. |
+<!-- end options -->"""
+    updated = program_reference.updated(page)
+    assert "| `pretrained` | `false` | Written by hand. |" in updated
+    assert "| `lora_rank` | `0` |  |" in updated
+    assert "removed" not in updated
+
+
+def test_every_command_is_listed():
+    listed = re.findall(r"^horovod-dpsgd (\w+)", (REPOSITORY / "docs/commands.md").read_text(), re.MULTILINE)
+    assert set(listed) == {*console.SCRIPTS, *console.INFERENCE, *console.MODULES}
+
+
+def test_every_data_and_model_option_is_described(program_reference):
+    page = (REPOSITORY / "docs/options.md").read_text()
+    assert not [key for key, meaning in program_reference.ROW.findall(page) if not meaning]
+
+    program_reference.updated(page)  # imports the tasks, and so also any class of options that the page forgets
+    groups = [Options, *map(of_function, MODELS.values())]
+    keys = set()
+    while groups:
+        group = groups.pop()
+        groups += group.__subclasses__()
+        if group.__module__.startswith("benchmarks."):
+            keys.update(group.model_fields)
+    assert {"cells", "init_std", "batch_norm"} <= keys <= set(re.findall(r"`(\w+)`", page))
+
+
+def test_every_environment_variable_is_described():
+    internal = {"LAST_ADDRESS", "LAUNCHER_PID", "RECORD", "RECORDS", "STORE_PORT"}  # from a launcher to its processes
+    used = set()
+    for folder in ("horovod_dpsgd", "benchmarks"):
+        for source in (REPOSITORY / folder).rglob("*.py"):
+            # `_read` of job/elastic/options.py adds the prefix itself
+            used.update(re.findall(r'(?:"DPSGD_|\b_read\(")([A-Z_]+)"', source.read_text()))
+    first_column = re.findall(r"^\|.*?\|", prose(REPOSITORY / "docs/commands.md"), re.MULTILINE)
+    assert set(re.findall(r"`DPSGD_(\w+)`", "".join(first_column))) == used - internal
 
 
 def strings_in(source: Path) -> list[str]:
