@@ -7,6 +7,8 @@ import torch
 from torch import Tensor, nn
 from torch.optim.adam import adam
 
+from horovod_dpsgd.pytorch.dtensor import is_sharded, local, sum_over_shards
+
 
 class LAMB(torch.optim.Optimizer):
     """Algorithm 2 of the paper, with bias-corrected moments and phi(z) = z. For each parameter x with gradient g:
@@ -100,7 +102,10 @@ def trust_ratios(weights: list[Tensor], updates: list[Tensor]) -> list[float]:
     if not weights:
         return []
     # All norms in one transfer: each one makes the host wait for the GPU
-    norms = torch.stack([torch.linalg.vector_norm(t) for t in (*weights, *updates)]).tolist()
+    stacked = torch.stack([torch.linalg.vector_norm(local(t)) for t in (*weights, *updates)])
+    if any(map(is_sharded, weights)):
+        stacked = sum_over_shards(stacked.square(), [*weights, *weights]).sqrt()
+    norms = stacked.tolist()
     pairs = zip(norms[: len(weights)], norms[len(weights) :], strict=True)
     return [x / update if x > 0 and update > 0 else 1.0 for x, update in pairs]
 

@@ -72,7 +72,7 @@ def sum_over_shards(values: Tensor, parameters: Sequence[Any], sizes: Sequence[i
     """
     meshes = [getattr(p, "device_mesh", None) for p in parameters]
     for mesh in dict.fromkeys(mesh for mesh in meshes if mesh is not None):
-        total = values.clone()
+        total = values.clone(memory_format=torch.contiguous_format)  # NCCL takes no other
         for group in mesh.get_all_groups():
             distributed.all_reduce(total, group=group)
         copies = [_count_copies(p) if own == mesh else 0 for p, own in zip(parameters, meshes, strict=True)]

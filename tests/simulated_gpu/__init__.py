@@ -6,6 +6,7 @@
 | `cuda.cpp` | replaces CUDA's runtime: counts launches, waits of the host and copies. Kernels compute nothing |
 | `nccl.cpp` | replaces NCCL: moves and reduces data between processes, and counts communicators and kernels |
 | `kernels.py` | computes the operators of CUDA tensors on the CPU, for tests of values |
+| `shapes.py` | gives results of the right shape, without values, for counting the memory of large models |
 | `races.py` | fails such an operator if its stream has not waited for another one that uses the same memory |
 
 It says nothing about speed, about NCCL's own memory, or about what happens inside CUDA and NCCL. To run a script on it:
@@ -13,6 +14,7 @@ It says nothing about speed, about NCCL's own memory, or about what happens insi
     cd tests && python -m simulated_gpu torchrun --standalone --nproc-per-node 2 -m simulated_gpu.kernels train.py
 
 SIMULATED_GPUS sets the number of GPUs of a host; the default is 4. A process that opens a second one is aborted.
+Copies and NCCL's messages above SIMULATED_LARGEST_COPY and SIMULATED_LARGEST_MESSAGE (in MiB, default 16) move no data.
 """
 
 from __future__ import annotations

@@ -182,7 +182,7 @@ cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const vo
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind kind, cudaStream_t stream) {
   if (kind == cudaMemcpyDeviceToHost) simulated_bytes_to_host += size;
   enqueue(stream, [=] {
-    if (size > LARGEST_COPY) return true;
+    if (size > largest_copy()) return true;
     if (simulated_has_values) memmove(to, from, size);
     // Without values the host reads zeros, and true for a single bool: nothing has changed, and nothing overflows
     else if (kind == cudaMemcpyDeviceToHost) memset(to, size == 1, size);

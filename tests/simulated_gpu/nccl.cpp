@@ -69,7 +69,7 @@ Task sending(std::string message, const void* buffer, size_t size) {
       std::cerr << message << " has " << size << " bytes, but " << wanted << " are received\n";
       abort();
     }
-    write_file(message, size <= LARGEST_COPY ? Bytes(static_cast<const char*>(buffer), size) : "");
+    write_file(message, size <= largest_message() ? Bytes(static_cast<const char*>(buffer), size) : "");
     return true;
   };
 }
@@ -105,7 +105,7 @@ Task gathering(ncclComm_t comm, const void* own, size_t size, std::function<void
   }
   return [=, have_arrived = all_at_once(messages)] {
     if (!have_arrived()) return false;
-    if (size <= LARGEST_COPY) use(*everyone);
+    if (size <= largest_message()) use(*everyone);
     return true;
   };
 }

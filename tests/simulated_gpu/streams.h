@@ -2,6 +2,7 @@
 #pragma once
 #include <cuda_runtime_api.h>
 
+#include <cstdlib>
 #include <functional>
 #include <memory>
 
@@ -20,4 +21,15 @@ void wait_for(const Handle& operation);
 void wait_for_all_streams();
 
 // Larger copies and messages are ordered and counted, but move no data: such tensors then take no real memory.
-constexpr size_t LARGEST_COPY = 16 << 20;
+inline size_t size_limit(const char* variable) {
+  const char* mebibytes = getenv(variable);
+  return size_t(mebibytes ? atoi(mebibytes) : 16) << 20;
+}
+inline size_t largest_copy() {
+  static size_t limit = size_limit("SIMULATED_LARGEST_COPY");
+  return limit;
+}
+inline size_t largest_message() {
+  static size_t limit = size_limit("SIMULATED_LARGEST_MESSAGE");
+  return limit;
+}

@@ -102,8 +102,9 @@ def make_optimizer(recipe: Recipe, model: torch.nn.Module) -> torch.optim.Optimi
     groups = [{key: value for key, value in group.items() if key != "adapt"} for group in groups]
     # fused: one pass over the weights, which on CPUs takes half to a fifth of the time
     if recipe.optimizer == "sgd":
+        fused = None if recipe.shard_model else True  # PyTorch has no fused SGD for sharded tensors
         return torch.optim.SGD(
-            groups, recipe.lr, recipe.momentum, weight_decay=recipe.weight_decay, nesterov=recipe.nesterov, fused=True
+            groups, recipe.lr, recipe.momentum, weight_decay=recipe.weight_decay, nesterov=recipe.nesterov, fused=fused
         )
     kind = torch.optim.Adam if recipe.optimizer == "adam" else torch.optim.AdamW
     return kind(groups, recipe.lr, recipe.betas, weight_decay=recipe.weight_decay, fused=True)

@@ -10,8 +10,7 @@ import sys
 from pathlib import Path
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_map
+from simulated_gpu.shapes import WithoutLibraries
 
 from benchmarks import tasks
 from horovod_dpsgd.training.config.command_recipe import recipe_of
@@ -26,22 +25,6 @@ MODELS = {
     "asr/swb2000": ["bilstm"],
     "nlp/wikitext103": ["transformer"],
 }
-NEED_A_LIBRARY = ("convolution", "mm", "addmm", "bmm", "baddbmm", "topk", "embedding_dense", "_scaled_dot_product")
-
-
-class WithoutLibraries(TorchDispatchMode):
-    """The simulator lacks cuBLAS and cuDNN, so the meta device supplies the shapes of their results."""
-
-    def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
-        if operator.__name__.startswith(NEED_A_LIBRARY) and args[0].is_cuda:
-            return blank(operator(*blank(args, "meta"), **(kwargs or {})), "cuda")
-        if operator is torch.ops.aten.index.Tensor and getattr(args[1][0], "dtype", None) is torch.bool:
-            return args[0].flatten(0, args[1][0].dim() - 1).clone()  # the mask has no values, so it selects all
-        return operator(*args, **(kwargs or {}))
-
-
-def blank(values, device):
-    return tree_map(lambda value: torch.empty_like(value, device=device) if torch.is_tensor(value) else value, values)
 
 
 def accumulate_within(gigabytes, recipe, task):

@@ -1,0 +1,69 @@
+"""A model that fits neither the GPUs nor the hosts is refused before it is built, and ranks build one at a time."""
+
+import fcntl
+import multiprocessing
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+import torch
+from conftest import REPOSITORY, error_line
+
+from benchmarks.nlp.language_task import LanguageTask
+from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.shardable_task import ModelSize
+from horovod_dpsgd.training.startup import device, initial_model, memory
+
+SEVEN_BILLION = ModelSize(7 * 10**9, trained_bytes=28 * 10**9, frozen_bytes=0)
+
+
+def recipe(words):
+    return recipe_of(words.split(), REPOSITORY / "benchmarks/nlp/recipes")
+
+
+@pytest.fixture
+def budget(monkeypatch, learners):
+    """budget(is_sharded): for 7 billion weights on two hosts, each with 512 GB and eight GPUs of 40 GB."""
+    monkeypatch.setattr(memory.machine, "free_memory", lambda: 512e9)
+    monkeypatch.setattr(memory.cgroups, "free_memory", lambda: 512e9)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace(total_memory=40e9))
+    job = replace(learners, node_of=(0,) * 8 + (1,) * 8, hosts=("a",) * 8 + ("b",) * 8)
+    words = "--recipe=fine-tune-full --set=shard_model="
+    return lambda is_sharded: memory.Budget(recipe(f"{words}{is_sharded}"), SEVEN_BILLION, job)
+
+
+def test_a_refusal_gives_the_sizes_and_the_options_that_fit(budget):
+    assert budget(True).lack_on_gpu() is None
+    whole = budget(False)
+    line = error_line(MachineError, whole.check_cpus, whole.lack_on_gpu())
+    for words in ("each has 40.0 GB", "over 112.0 GB", "8 ranks would need 1,568.0 GB", "a has 512.0 GB free"):
+        assert words in line
+    assert "shard_model=true (17.5 GB per rank)" in line
+    assert "bfloat16 (14.0 GB per rank)" in line
+
+
+def test_a_huge_model_is_refused_without_being_built(learners, tmp_path):
+    huge = recipe("--recipe=wikitext103 --synthetic --set=model_options.width=1000000 --set=model_options.layers=1")
+    assert "Use a smaller model" in error_line(MachineError, device.choose, huge, learners, LanguageTask, tmp_path)
+
+
+def test_no_other_rank_of_the_host_builds_its_model_until_this_one_is_on_its_gpu(learners, tmp_path):
+    def try_lock():
+        (path,) = tmp_path.glob(".lock-model-*")
+        with path.open("a") as file, pytest.raises(BlockingIOError):
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+    other_rank = multiprocessing.get_context("fork").Process(target=try_lock)
+
+    class Model(torch.nn.Module):
+        def to(self, _device):
+            other_rank.start()
+            other_rank.join()
+
+    task = LanguageTask(recipe("--recipe=wikitext103 --synthetic"))
+    task.maker = Model
+    initial_model.make(task.recipe.model_copy(update={"device": "cuda"}), task, learners, tmp_path)
+    assert other_rank.exitcode == 0
