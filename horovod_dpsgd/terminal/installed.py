@@ -14,6 +14,7 @@ from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.command_line import exit_on_user_error
 
 COMPANIONS = {"torchvision", "torchaudio"}  # compiled against one build of PyTorch
+ON_DEMAND = {"av"}  # only some files need them, and the error for such a file names the package
 
 
 def check_extra(*extras: str, images: bool = False) -> None:
@@ -30,7 +31,8 @@ def check_extra(*extras: str, images: bool = False) -> None:
         return
     wanted = {f'extra == "{extra}"' for extra in extras}
     names = [re.split(r"[^\w.-]", line)[0] for line in requirements if line.partition("; ")[2] in wanted]
-    missing = [name for name in names if (images or name != "torchvision") and not _is_installed(name)]
+    optional = ON_DEMAND if images else ON_DEMAND | {"torchvision"}
+    missing = [name for name in names if name not in optional and not _is_installed(name)]
     if missing:
         raise UserError(f"packages are missing ({', '.join(missing)}): {remedy(*extras)}")
 

@@ -95,3 +95,18 @@ def spoken(*words: str) -> np.ndarray:
     pause = np.zeros(round(0.3 * RATE), np.float32)
     sound = np.concatenate([pause, *(part for word in words for part in (vowel(word, 0.4), pause))])
     return sound + 0.01 * noise(len(sound) / RATE)
+
+
+def encode(path, sound, rate=RATE, codec="aac", muted=(), **options):
+    """Write mono sound with FFmpeg's encoders, without the packets of the `muted` seconds."""
+    import av
+
+    frame = av.AudioFrame.from_ndarray(sound[None].astype(np.float32), "fltp", "mono")
+    frame.rate = rate
+    frame.pts = 0
+    with av.open(str(path), "w", options=options) as container:
+        track = container.add_stream(codec, rate, layout="mono")
+        track.bit_rate = 64_000
+        packets = track.encode(frame) + track.encode()
+        container.mux([packet for packet in packets if packet.pts // rate not in muted])
+    return path

@@ -31,7 +31,7 @@ from benchmarks.asr.loading import alignment, features
 from benchmarks.asr.loading.alignment import Aligner
 from benchmarks.asr.loading.commands import WHOLE
 from benchmarks.asr.loading.features import MELS
-from benchmarks.asr.loading.layouts import RecordedUtterance
+from benchmarks.asr.loading.layouts import OVERSIZED, RecordedUtterance
 from benchmarks.asr.loading.prepared import SENONES, Manifest
 from benchmarks.asr.loading.writing import PartWriter, PreparedWriter, UnusableUtterance, Utterance, check_free
 from benchmarks.common.workers import worker_context
@@ -113,6 +113,8 @@ def measure(spoken: RecordedUtterance, settings: Settings) -> tuple[np.ndarray, 
     """Return log-mel features [T, 40] and T states. Raises UnusableUtterance, and DataError for a damaged file."""
     if spoken.audio is None:
         raise UnusableUtterance("no audio")
+    if spoken.is_oversized:
+        raise UnusableUtterance(OVERSIZED)
     sound = features.read_audio(spoken.audio, settings.rate, spoken.excerpt)
     frames = features.log_mel(sound, settings.rate)
     if not len(frames):

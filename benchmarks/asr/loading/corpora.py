@@ -8,6 +8,7 @@ from pathlib import Path
 from statistics import median_low
 from typing import NamedTuple
 
+from benchmarks.asr.loading import corpus_checks
 from benchmarks.asr.loading.layouts import (
     AUDIO,
     OTHER_AUDIO,
@@ -22,7 +23,7 @@ from benchmarks.asr.loading.layouts import (
 from benchmarks.common.loading import splits
 from benchmarks.common.loading.columns import FILE_NAMES, SPLIT_NAMES, Columns
 from benchmarks.common.loading.listing import Listing, subfolders
-from benchmarks.common.loading.manifests import Manifests
+from benchmarks.common.loading.manifests import Manifests, Rows
 from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.wording import abridged, not_read
 from horovod_dpsgd.errors import DataError
@@ -51,11 +52,13 @@ class Command(NamedTuple):
         say: Prints a remark.
         choice: How to select a table or a folder.
         column_option: How to name a column, with {} for its role.
+        one_language: What happens to a table of several languages.
     """
 
     say: Callable[[str], None]
     choice: str
     column_option: str
+    one_language: str = "all rows are aligned as English, with the further words of --lexicon"
 
 
 PREPARE = Command(say, "to use a table or a folder, pass it as --train or --heldout", "--{}-column NAME")
@@ -87,12 +90,13 @@ def find(
         if held[0].split not in splits.HELD_OUT:
             held = [replace(spoken, split=split_of_heldout(heldout)) for spoken in held]
     else:
-        held = [] if fraction else next(filter(None, map(corpus.split, splits.HELD_OUT)), [])
+        held = [] if fraction else corpus.first_split(splits.HELD_OUT)
     if not held:
         training, held = _hold_out(training, fraction or splits.FRACTION, train, command)
     parts = {"train": training, "heldout": held}
     try:
-        if held[0].split != "test" and (test := corpus.split("test")) and test != training:
+        test = [] if held[0].split == "test" else corpus.split("test")
+        if test and test != training:
             check_audio({"test": test})
             parts["test"] = test
     except DataError as problem:  # training does not need it
@@ -144,6 +148,7 @@ class _Corpus:
         self.has_lists = not whole and (data / "validation_list.txt").is_file()
         self.folders: list[Path] = []
         self.manifests: Manifests | None = None
+        self._languages: set[str] = set()  # of the tables that were read
         if (data / "text").is_file() or (data / "validation_list.txt").is_file():
             return
         is_librispeech = any(below(data, "**/*.trans.txt"))
@@ -181,35 +186,77 @@ class _Corpus:
     def _warn_of_unread(self, what: str) -> None:
         self.command.say(not_read(what, self.command.choice))
 
+    def first_split(self, names: Sequence[str]) -> list[RecordedUtterance]:
+        """Return the first of these splits that exists, or no utterances."""
+        for name in names:
+            utterances = self.split(name)
+            if utterances:
+                return utterances
+        return []
+
     def first_of(self, names: Sequence[str]) -> list[RecordedUtterance]:
         """Return the first of these splits that exists, or all utterances if there are no splits."""
-        found = next(filter(None, map(self.split, names)), [])
-        named = self.manifests.split_names() if self.manifests else set()
-        if not found and (not named or (self.data.is_file() and len(named) == 1)):  # such a file may have any name
-            found = self._from_tables(["", *named])
-        others = sorted(named | {path.name for path in self.folders})
-        if not found and not others and not self.has_lists:
-            found = _without_manifest(self.data, self.command)
-        for problem in self.manifests.problems[:3] if self.manifests else ():
-            if not found:
-                raise DataError(problem)
-            self._warn_of_unread(problem)
-        unknown = sorted(named - {*splits.SPELLINGS})
-        if found and unknown and len(named) > 1:
+        utterances = self.first_split(names)
+        # A column may name splits too, so they are only known now that the tables have been read
+        table_splits = self.manifests.split_names() if self.manifests else set()
+        all_splits = sorted(table_splits | {path.name for path in self.folders})
+        has_splits = bool(all_splits) or self.has_lists
+
+        # A table that the user has passed is read whatever split its name suggests
+        is_single_table = self.data.is_file() and len(table_splits) == 1
+        if not utterances and (is_single_table or not table_splits):
+            utterances = self._from_tables(["", *table_splits])
+        if not utterances and not has_splits:
+            utterances = _without_manifest(self.data, self.command)
+
+        table_problems = self.manifests.problems if self.manifests else []
+        if utterances:
+            for problem in table_problems[:3]:
+                self._warn_of_unread(problem)
+            self._warn_of_unknown_splits(table_splits)
+            return utterances
+        if table_problems:
+            raise DataError(table_problems[0])
+        if has_splits:
+            problem = f"{self.data} has no {names[0]} split with transcripts"
+            raise DataError(f"{problem}: pass the folder or manifest of another ({abridged(all_splits)})")
+        return read(self.data, self.command)  # its error lists the layouts
+
+    def _warn_of_unknown_splits(self, table_splits: set[str]) -> None:
+        unknown = sorted(table_splits.difference(splits.SPELLINGS))
+        if unknown and len(table_splits) > 1:
             option = self.command.column_option.format("split").replace("NAME", "''")
             self.command.say(not_read(f"the splits {abridged(unknown)}", f"{option} reads all rows"))
-        if not found and (others or self.has_lists):
-            problem = f"{self.data} has no {names[0]} split with transcripts"
-            raise DataError(f"{problem}: pass the folder or manifest of another ({abridged(others)})")
-        return found or read(self.data, self.command)
 
     def _from_tables(self, names: Sequence[str]) -> list[RecordedUtterance]:
-        parts = [rows for name in names for rows in self.manifests.rows(name)] if self.manifests else []
-        utterances = [spoken for rows in parts if any(rows.cells["text"]) for spoken in from_rows(self.root, rows)]
+        """Return the utterances of these splits in the manifests. "" stands for the rows of no split."""
+        if not self.manifests:
+            return []
+        parts: list[Rows] = []
+        for name in names:
+            parts += self.manifests.rows(name)
+        utterances: list[RecordedUtterance] = []
+        for rows in parts:
+            if any(rows.cells["text"]):
+                utterances += from_rows(self.root, rows)
+        utterances.sort(key=lambda spoken: spoken.name)
+
         tables = abridged([rows.table.path for rows in parts], 2)
-        if parts and not utterances and names[0] != "test":
+        if parts and not utterances and names[0] != "test":  # a test split may be meant for prediction
             raise DataError(f"{tables}: the column {parts[0].table.columns['text']} has no transcripts")
-        return _reported(sorted(utterances, key=lambda spoken: spoken.name), f"{tables} (manifest)", self.command)
+        for warning in corpus_checks.missing_ends(parts, self.command.column_option):
+            self.command.say(warning)
+        self._warn_of_languages(parts, self.manifests.columns)
+        return _reported(utterances, f"{tables} (manifest)", self.command)
+
+    def _warn_of_languages(self, parts: Sequence[Rows], columns: Columns) -> None:
+        if len(self._languages) > 1:  # the warning was given for another split
+            return
+        for rows in parts:
+            self._languages |= corpus_checks.languages(rows.table, columns)
+        if len(self._languages) > 1:
+            listed = abridged(sorted(self._languages))
+            self.command.say(f"warning: {self.data} has several languages ({listed}), but {self.command.one_language}")
 
 
 def _without_manifest(folder: Path, command: Command) -> list[RecordedUtterance]:
@@ -227,6 +274,8 @@ def _reported(utterances: list[RecordedUtterance], source: str, command: Command
     if utterances:
         speakers = {spoken.speaker for spoken in utterances}
         command.say(f"found {len(utterances):,} utterances of {len(speakers):,} speakers in {source}")
+        for warning in corpus_checks.times_in_transcripts(utterances, command.column_option):
+            command.say(warning)
     return utterances
 
 

@@ -1,35 +1,33 @@
 """Read audio, and compute speech features: log-mel energies, deltas, and their normalization for each speaker."""
 
-import re
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
-from io import BytesIO
 from itertools import chain, pairwise
 from pathlib import Path
 
 import numpy as np
-import soundfile
 import torch
 from torchaudio import functional
 from torchaudio.compliance import kaldi
 
-from benchmarks.asr.loading import pipelines
 from benchmarks.asr.loading.commands import WHOLE, Excerpt
+from benchmarks.asr.loading.sound import files
+from benchmarks.asr.loading.sound.files import AudioFile
+from benchmarks.asr.loading.sound.streams import Stream
+from benchmarks.common.wording import SHOWN
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.terminal.progress import say
 
 MELS = 40
 BLOCK_SECONDS = 60  # of audio that is read, resampled or analyzed at once
-HEADER = 4096  # bytes; the samples of a WAV begin within them
 MAX_FLOAT_PEAK = 100  # floats beyond it have the range of 16-bit samples, as SciPy may write them, not -1 to 1
 MIN_INT32_PEAK = 2**-16  # 32-bit integers that never exceed it have the range of 16-bit samples
 OVERSHOOT = 0.5  # seconds by which a segment may extend past the end of its recording, as in Kaldi
-USUAL_RATES = range(4_000, 400_000)
-# libsndfile reads what is left of a truncated file, and only notes in its log that it is
-SIZE_MISMATCH = re.compile(r"(data|SSND|riff|Data Size) +: (?P<announced>\d+) \(should be (?P<present>\d+)\)")
-BROKEN_OGG = ("Last page lacks an end-of-stream bit", "Junk after the last page")  # either alone is harmless
-UNKNOWN_SIZE = 0x7F000000  # programs that write to a pipe announce at least so many bytes
+CANCELLED = 0.01  # of a channel's power. If the mean of the channels has less, they have opposite signs
+MIN_COMPARED = 1_000  # samples. Fewer may cancel by chance
 FRAME_SECONDS = 0.025  # length of a frame; a new one begins every 10 ms
+
+_cancelling: set[Path] = set()  # the files that a warning has named
 
 
 def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
@@ -39,7 +37,7 @@ def read_audio(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> np.ndarray:
     Raises DataError for a file that cannot be read, or that ends before the excerpt.
     """
     peaks = [0.0]
-    with _opened(path, excerpt) as file:
+    with files.opened(path, excerpt) as file:
         sound = np.concatenate([np.empty(0, np.float32), *_decoded(file, rate, excerpt, peaks)])
         _check_contents(path, excerpt, len(sound) / rate, peaks)
         sound *= _scale(file, max(peaks))
@@ -52,13 +50,15 @@ def read_blocks(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> Iterator[np.
     The file is read twice. This call finds the range of its samples, and raises DataError if it is damaged.
     """
     peaks = [0.0]
-    with _opened(path, excerpt) as file:
-        samples = sum(map(len, _blocks(file, excerpt, peaks)))
-        _check_contents(path, excerpt, samples / file.samplerate, peaks)
+    with files.opened(path, excerpt) as file:
+        seconds = 0.0
+        for stream, begin, count in _spans(file, excerpt):
+            seconds += sum(map(len, _blocks(file, stream, begin, count, excerpt.channel, peaks))) / stream.rate
+        _check_contents(path, excerpt, seconds, peaks)
         scale = _scale(file, max(peaks))
 
     def blocks() -> Iterator[np.ndarray]:
-        with _opened(path, excerpt) as file:
+        with files.opened(path, excerpt) as file:
             for block in _decoded(file, rate, excerpt, peaks):
                 yield scale * block
 
@@ -66,46 +66,35 @@ def read_blocks(path: Path, rate: int, excerpt: Excerpt = WHOLE) -> Iterator[np.
 
 
 def duration(path: Path, excerpt: Excerpt = WHOLE) -> float:
-    """Return the seconds of an excerpt by the file's header. Raises DataError if it is damaged, or was cut short."""
-    with _opened(path, excerpt) as file:
-        seconds = file.frames / file.samplerate
-        log = file.extra_info
+    """Return the seconds of an excerpt without decoding it. Raises DataError if it is damaged, or was cut short."""
+    with files.opened(path, excerpt) as file:
+        seconds = sum(stream.seconds for stream in file.streams)
     if excerpt.end is not None:
         seconds = min(seconds, excerpt.end)
-    elif _is_truncated(log):
+    elif any(stream.is_truncated for stream in file.streams):
         raise DataError(f"{path} is cut short after {seconds:.1f} s")
     seconds = max(seconds - excerpt.begin, 0)
     _check_contents(path, excerpt, seconds, peaks=[])
     return seconds
 
 
-def _is_truncated(log: str) -> bool:
-    mismatch = SIZE_MISMATCH.search(log)
-    if mismatch:
-        return int(mismatch["present"]) < int(mismatch["announced"]) < UNKNOWN_SIZE
-    return all(line in log for line in BROKEN_OGG)
+def _spans(file: AudioFile, excerpt: Excerpt) -> Iterator[tuple[Stream, int, int]]:
+    """Yield the streams that an excerpt overlaps, each with the first sample and the most samples to read."""
+    elapsed = 0.0
+    for stream in file.streams:
+        begin = max(round((excerpt.begin - elapsed) * stream.rate), 0)
+        end = sys.maxsize if excerpt.end is None else round((excerpt.end - elapsed) * stream.rate)
+        if begin < min(end, stream.samples):
+            yield stream, begin, end - begin
+        elapsed += stream.seconds
 
 
-@contextmanager
-def _opened(path: Path, excerpt: Excerpt) -> Iterator[soundfile.SoundFile]:
-    """Raise DataError if the file cannot be opened, or if reading it fails inside the block."""
-    if not path.exists():
-        raise DataError(f"{path} does not exist")
-    try:
-        with soundfile.SoundFile(_source(path, excerpt)) as file:
-            if file.samplerate not in USUAL_RATES:  # resampling from other rates may take minutes
-                raise DataError(f"{path} has {file.samplerate:,} samples per second: its header is damaged")
-            if 1 < file.channels < (excerpt.channel or 0):
-                raise DataError(f"{path} has {file.channels} channels, not {excerpt.channel}")
-            yield file
-    except (OSError, RuntimeError, TypeError) as error:  # soundfile's own errors are RuntimeErrors
-        raise DataError(f"{path} is damaged or not an audio file ({error})") from error
-
-
-def _decoded(file: soundfile.SoundFile, rate: int, excerpt: Excerpt, peaks: list[float]) -> Iterator[np.ndarray]:
-    between = excerpt.rate or file.samplerate
-    blocks = _resampled_blocks(_blocks(file, excerpt, peaks), file.samplerate, between)
-    return _resampled_blocks(blocks, between, rate)
+def _decoded(file: AudioFile, rate: int, excerpt: Excerpt, peaks: list[float]) -> Iterator[np.ndarray]:
+    for stream, begin, count in _spans(file, excerpt):
+        between = excerpt.rate or stream.rate
+        blocks = _blocks(file, stream, begin, count, excerpt.channel, peaks)
+        blocks = _resampled_blocks(blocks, stream.rate, between)
+        yield from _resampled_blocks(blocks, between, rate)
 
 
 def _check_contents(path: Path, excerpt: Excerpt, seconds: float, peaks: list[float]) -> None:
@@ -115,26 +104,40 @@ def _check_contents(path: Path, excerpt: Excerpt, seconds: float, peaks: list[fl
         raise DataError(f"{path} has samples that are not finite numbers")
 
 
-def _scale(file: soundfile.SoundFile, peak: float) -> float:
+def _scale(file: AudioFile, peak: float) -> float:
     """Return the factor that brings the samples of a file into [-1, 1]."""
     if peak > MAX_FLOAT_PEAK:
         return 2**-15
-    if file.subtype == "PCM_32" and peak <= MIN_INT32_PEAK:
+    if peak <= MIN_INT32_PEAK and all(stream.codec == "PCM_32" for stream in file.streams):
         return 2**16
     return 1
 
 
-def _blocks(file: soundfile.SoundFile, excerpt: Excerpt, peaks: list[float]) -> Iterator[np.ndarray]:
-    """Yield the excerpt as one channel, in blocks of `BLOCK_SECONDS`, and append the peak of each to `peaks`."""
-    begin = round(excerpt.begin * file.samplerate)
-    left = sys.maxsize if excerpt.end is None else round(excerpt.end * file.samplerate) - begin
-    if begin:
-        file.seek(min(begin, file.frames))
-    while left > 0 and len(block := file.read(min(left, BLOCK_SECONDS * file.samplerate), "float32", always_2d=True)):
-        sound = block.mean(1) if excerpt.channel is None or file.channels == 1 else block[:, excerpt.channel - 1]
+def _blocks(
+    file: AudioFile, stream: Stream, begin: int, count: int, channel: int | None, peaks: list[float]
+) -> Iterator[np.ndarray]:
+    """Yield a span as one channel, in blocks of `BLOCK_SECONDS`, and append the peak of each to `peaks`."""
+    for block in file.decode(stream, begin, count, BLOCK_SECONDS * stream.rate):
+        if stream.channels == 1:
+            sound = block[:, 0]
+        elif channel is None:
+            sound = _mixed(block, file.path)
+        else:
+            sound = block[:, channel - 1]
         peaks.append(np.abs(sound).max())
-        left -= len(block)
         yield sound
+
+
+def _mixed(block: np.ndarray, path: Path) -> np.ndarray:
+    """Return the mean of the channels, or one of them if they cancel, as a balanced microphone's on a stereo input."""
+    mean = block.mean(1)
+    loudest = max(block.T, key=np.var)
+    if len(block) >= MIN_COMPARED and mean.var() < CANCELLED * loudest.var():
+        if path not in _cancelling and len(_cancelling) < SHOWN:
+            _cancelling.add(path)
+            say(f"warning: the channels of {path} cancel each other. Only one channel of such files is used")
+        return loudest
+    return mean
 
 
 def _resampled_blocks(blocks: Iterator[np.ndarray], rate: int, wanted: int) -> Iterator[np.ndarray]:
@@ -144,35 +147,6 @@ def _resampled_blocks(blocks: Iterator[np.ndarray], rate: int, wanted: int) -> I
         sound = resampled(np.concatenate([before, block, after[:rate]]), rate, wanted)
         yield sound[wanted if len(before) else 0 :][: BLOCK_SECONDS * wanted]
         before = block[-rate:]
-
-
-def _source(path: Path, excerpt: Excerpt) -> Path | BytesIO:
-    """Return the file that soundfile is to read, or its content."""
-    if excerpt.command:
-        return BytesIO(pipelines.output(excerpt.command))
-    with path.open("rb") as file:
-        if excerpt.offset is not None:
-            file.seek(excerpt.offset)
-            header = file.read(8)
-            return BytesIO(header + file.read(int.from_bytes(header[4:], "little")))
-        header = file.read(HEADER)
-    if b"embedded-shorten" in header:  # a compression of SPHERE files that soundfile does not read
-        return BytesIO(pipelines.output((("sph2pipe", "-f", "wav", str(path)),)))
-    return _with_repaired_header(path, header)
-
-
-def _with_repaired_header(path: Path, header: bytes) -> Path | BytesIO:
-    """Return the file itself, or its content if it is a WAV whose header was never finished.
-
-    Programs that write to a pipe, or are killed, leave 0 as the length of the samples. Here the largest possible length
-    replaces it, so that soundfile reads to the end of the file. If the header has the correct file size, 0 is
-    correct too: the WAV has no samples, and other chunks follow.
-    """
-    before, data, after = header.partition(b"data")
-    finished = int.from_bytes(header[4:8], "little") + 8 == path.stat().st_size
-    if not header.startswith(b"RIFF") or not after.startswith(bytes(4)) or finished:
-        return path
-    return BytesIO(before + data + b"\xff" * 4 + path.read_bytes()[len(before + data) + 4 :])
 
 
 def resampled(sound: np.ndarray, rate: int, wanted: int) -> np.ndarray:

@@ -1,7 +1,7 @@
 """Read folders of audio and transcripts, in these layouts:
 
 Kaldi style         text (UTTERANCE WORDS...), utt2spk (UTTERANCE SPEAKER; without it each has its own speaker), and
-                    wav.scp (UTTERANCE FILE) or UTTERANCE.* or audio/UTTERANCE.*, in any format soundfile reads.
+                    wav.scp (UTTERANCE FILE) or UTTERANCE.* or audio/UTTERANCE.*, in any format that `sound` reads.
                     FILE may be a command (see commands.py). With segments (UTTERANCE RECORDING BEGIN END, in seconds)
                     these are names of recordings, which without utt2spk are the speakers; reco2file_and_channel
                     (RECORDING FILE A or B) is the channel in files that have two.
@@ -32,11 +32,13 @@ AUDIO = {
     ".wav", ".flac", ".ogg", ".oga", ".opus", ".mp3", ".aiff", ".aif", ".aifc", ".au", ".snd", ".sph", ".caf", ".w64",
     ".wave",
 }  # fmt: skip
-OTHER_AUDIO = {".m4a", ".mp4", ".aac", ".wma", ".amr", ".webm"}  # soundfile cannot read them, and reports it
+OTHER_AUDIO = {".m4a", ".mp4", ".aac", ".wma", ".amr", ".webm"}  # they need PyAV, so a copy in AUDIO is preferred
 Sound = tuple[Path | None, Excerpt]  # a file, and the excerpt of it
 NONE: Sound = None, WHOLE
 TRANSCRIPTS = (".txt", ".lab", ".normalized.txt")  # as the Montreal Forced Aligner and LibriTTS name them
 TIMES = ("offset", "duration", "end")  # the columns of a manifest that select a part of a recording
+MAX_TRANSCRIPT = 1_000_000  # characters, which take about 20 hours to say
+OVERSIZED = f"a transcript of more than {MAX_TRANSCRIPT:,} characters"
 SECONDS = re.compile(r"\d*[.,]?\d+(e[-+]?\d\d?)?", re.IGNORECASE)
 
 
@@ -48,6 +50,7 @@ class RecordedUtterance:
         words: In lower case, as the aligner needs them.
         split: The split of the corpus that it is from.
         text: The transcript with its case, and with single spaces.
+        is_oversized: Whether the transcript exceeds `MAX_TRANSCRIPT`. Only its first words are kept then.
     """
 
     name: str
@@ -57,14 +60,28 @@ class RecordedUtterance:
     excerpt: Excerpt = field(default=WHOLE, repr=False)
     split: str = field(default="train", repr=False, compare=False)
     text: str = field(default="", repr=False, compare=False)
+    is_oversized: bool = field(default=False, repr=False, compare=False)
 
 
 def _utterance(
     name: str, speaker: str, transcript: str, audio: Path | None, excerpt: Excerpt = WHOLE
 ) -> RecordedUtterance:
+    is_oversized = len(transcript) > MAX_TRANSCRIPT
+    if is_oversized:
+        transcript = transcript[:100]
     text = " ".join(normalize_name(transcript).split())
     words = tuple(map(sys.intern, text.lower().split()))  # a large corpus repeats its words millions of times
-    return RecordedUtterance(name, speaker, words, audio, excerpt, text=text)
+    return RecordedUtterance(name, speaker, words, audio, excerpt, text=text, is_oversized=is_oversized)
+
+
+def _read_transcript(path: Path) -> str:
+    """Return the text of a file, or enough of it to see that it is oversized."""
+    text = ""
+    for piece in text_files.pieces(path):
+        text += piece
+        if len(text) > MAX_TRANSCRIPT:
+            break
+    return text
 
 
 def kaldi_style(folder: Path) -> list[RecordedUtterance]:
@@ -178,7 +195,7 @@ def with_transcripts(folder: Path) -> list[RecordedUtterance]:
     utterances = []
     for stem, name in sorted(recordings.items()):
         beside = (f"{start}{end}".lower() for start in (stem, name) for end in TRANSCRIPTS)
-        text = next((text_files.read(texts[key]) for key in beside if key in texts), "")
+        text = next((_read_transcript(texts[key]) for key in beside if key in texts), "")
         utterances.append(_utterance(stem, stem.split("/")[shared], text, files[name]))
     return utterances if any(spoken.words for spoken in utterances) else []
 

@@ -1,4 +1,4 @@
-"""Measure the recordings of a corpus by their headers, without decoding them. The result is cached."""
+"""Measure the recordings of a corpus without decoding them. The result is cached."""
 
 import json
 from collections.abc import Sequence
@@ -13,9 +13,11 @@ from benchmarks.asr.loading.layouts import RecordedUtterance
 from benchmarks.common import cache
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_json
+from horovod_dpsgd.terminal.installed import version
 from horovod_dpsgd.terminal.progress import bar
 from horovod_dpsgd.training.storage.data_record import digest
 
+REVISION = 2  # raise it if the same file gets another duration, so that cached ones are not used
 THREADS = 8  # they mostly wait for the disk
 AT_ONCE = 1_000  # recordings that are handed to them
 SAMPLED_BYTES = 2**14  # at each place by which a file is recognized
@@ -38,7 +40,8 @@ class Recording(NamedTuple):
 
 def measure(utterances: Sequence[RecordedUtterance]) -> list[Recording]:
     """Return a `Recording` of each utterance. Of the ranks that share a cache, only one opens the files."""
-    folder = cache.cache_folder("recordings") / cache.key_of([cache.key_of(_state(each)) for each in utterances])
+    states = [cache.key_of(_state(each)) for each in utterances]
+    folder = cache.cache_folder("recordings") / cache.key_of((REVISION, version("av"), states))
     path = folder / "survey.json"
     rows = cache.load_or_create(folder, partial(_load, path), partial(_create, path, utterances), "the durations to")
     recordings = []
@@ -48,6 +51,10 @@ def measure(utterances: Sequence[RecordedUtterance]) -> list[Recording]:
             recording = _measure(utterance)
         recordings.append(recording)
     return recordings
+
+
+def unreadable(utterance: RecordedUtterance, problem: str) -> Recording:
+    return Recording(utterance, 0, digest(ascii((utterance.name, utterance.text)).encode()), problem)
 
 
 def _state(utterance: RecordedUtterance) -> object:
@@ -86,7 +93,7 @@ def _measure(utterance: RecordedUtterance) -> Recording:
         excerpt = utterance.excerpt
         sound = (_sample_of(utterance.audio), excerpt.offset, excerpt.channel, excerpt.begin, excerpt.end)
     except DataError as problem:
-        return Recording(utterance, 0, digest(ascii((utterance.name, utterance.text)).encode()), str(problem))
+        return unreadable(utterance, str(problem))
     return Recording(utterance, seconds, digest(ascii((sound, utterance.text)).encode()))
 
 

@@ -1,6 +1,7 @@
 """Choose the recordings that Whisper trains on and is scored on, record them, and find exactly those again."""
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -10,7 +11,8 @@ import numpy as np
 from pydantic import Field
 
 from benchmarks.asr.loading import corpora, survey
-from benchmarks.asr.loading.layouts import RecordedUtterance
+from benchmarks.asr.loading.layouts import OVERSIZED, RecordedUtterance
+from benchmarks.asr.loading.sound import files
 from benchmarks.asr.loading.survey import Recording
 from benchmarks.asr.whisper_model import Whisper
 from benchmarks.common.loading import splits, untrained
@@ -18,11 +20,14 @@ from benchmarks.common.loading.rules import CURRENT
 from benchmarks.common.options import Column, Options
 from benchmarks.common.wording import abridged, say_nothing
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.text_files import spreadsheet_text
 from horovod_dpsgd.training.storage.data_changes import Changes, Samples, are_many
 from horovod_dpsgd.training.storage.data_record import DataRecord, Part, TrainedSamples, digest
 
 CLASSES = ("speech",)  # a record needs labels. A transcript is part of the digest instead
-TOKENIZED_AT_ONCE = 1_000
+TOKENIZED_AT_ONCE = 100
+LONGEST_TOKEN = 64  # characters, with a wide margin
+ONE_LANGUAGE = "all rows are taken for the one of data_options.language. Use a table and a run for each language"
 CHOICE = "to use a table or a folder, pass it as --data-dir, or as data_options.heldout"
 
 
@@ -79,7 +84,7 @@ class Reader:
         say: Prints a remark.
 
     Attributes:
-        unusable: The name, the part and the flaw of each recording that a warning has counted.
+        unusable: The name, the part and the flaw of each recording that a warning has counted, as cells of a TSV file.
     """
 
     def __init__(self, options: DataOptions, whisper: Whisper, say: Callable[[str], None]) -> None:
@@ -87,7 +92,7 @@ class Reader:
         self.whisper = whisper
         self.say = say
         self.unusable: list[tuple[str, str, str]] = []
-        self._command = corpora.Command(say, CHOICE, "--set data_options.{}_column=NAME")
+        self._command = corpora.Command(say, CHOICE, "--set data_options.{}_column=NAME", ONE_LANGUAGE)
         self._columns = {role: getattr(options, f"{role}_column") for role in corpora.COLUMNS}
 
     def new_parts(self, data: Path, earlier: TrainedSamples | None) -> Parts:
@@ -107,7 +112,8 @@ class Reader:
     def recorded_parts(self, data: Path, record: DataRecord) -> Parts:
         """Return the parts that a run began with, as far as they are still there. Newer recordings are ignored."""
         found = self._find(data, self._command._replace(say=say_nothing))  # a new split would not be the run's
-        present = survey.measure([each for part in found.values() for each in part if each.text])
+        present = survey.measure([each for part in found.values() for each in part if not _text_flaw(each)])
+        present = _as_at_the_start(present, record)
         if not present:
             raise DataError(f"{data} has no recordings with transcripts")
         is_heldout = np.array([each.utterance.split != "train" for each in present])
@@ -143,8 +149,9 @@ class Reader:
         return recordings
 
     def tokens(self, recordings: Sequence[Recording]) -> list[list[int]]:
-        """Return the tokens that Whisper is to write for each recording."""
-        texts = [each.utterance.text for each in recordings]
+        """Return the tokens that Whisper is to write for each recording. Of far too many, only the first."""
+        enough = (self.whisper.limits.tokens + 1) * LONGEST_TOKEN  # a tokenizer needs over 100 bytes for a character
+        texts = [each.utterance.text[:enough] for each in recordings]
         if self.options.lower_case:
             texts = [text.lower() for text in texts]
         return self.whisper.tokenize(texts)
@@ -188,9 +195,12 @@ class Reader:
         """Return those that have a transcript. Without one nothing shows whether a recording is silent."""
         if not any(each.text for each in utterances):
             raise DataError(f"none of the {len(utterances):,} {kind} recordings has a transcript")
-        flawed = [(each.name, "have no transcript") for each in utterances if not each.text]
+        flawed = [(each.name, _text_flaw(each)) for each in utterances if _text_flaw(each)]
+        if len(flawed) == len(utterances):
+            names = abridged([each.name for each in utterances if each.is_oversized])
+            raise DataError(f"none of the {kind} recordings can be used, as they have {OVERSIZED}: {names}")
         self._report(flawed, len(utterances), kind, "They are left out")
-        return survey.measure([each for each in utterances if each.text])
+        return survey.measure([each for each in utterances if not _text_flaw(each)])
 
     def _usable(self, train: list[Recording], heldout: list[Recording]) -> list[Recording]:
         flaws = self.flaws(train)
@@ -202,6 +212,8 @@ class Reader:
         usable = [recording for recording, flaw in zip(train, flaws, strict=True) if not flaw]
         if not usable:
             problem = f"none of the {len(train):,} training recordings can be used, as they {flaws[0]}"
+            if train[0].problem:
+                raise DataError(f"{problem}: {train[0].problem}")
             raise DataError(f"{problem}. A table with the columns offset and duration selects parts of long ones")
         return usable
 
@@ -210,7 +222,7 @@ class Reader:
         names = defaultdict(list)
         for name, flaw in flawed:
             names[flaw].append(name)
-            self.unusable.append((name, kind, flaw))
+            self.unusable.append((_cell(name), kind, flaw))
         for flaw, affected in names.items():
             self.say(
                 f"warning: {len(affected):,} of {total:,} {kind} recordings {flaw}: {abridged(affected)}. {consequence}"
@@ -232,6 +244,33 @@ class Reader:
         train = [recordings[index] for index in np.flatnonzero(~is_heldout)]
         heldout = [recordings[index] for index in np.flatnonzero(is_heldout)]
         return train, heldout
+
+
+def _text_flaw(utterance: RecordedUtterance) -> str:
+    """Return why an utterance can be neither trained on nor scored, or ""."""
+    if utterance.is_oversized:
+        return f"have {OVERSIZED}"
+    return "" if utterance.text else "have no transcript"
+
+
+def _as_at_the_start(present: list[Recording], record: DataRecord) -> list[Recording]:
+    """Keep held-out recordings unread if the run began without PyAV, so that its scores stay comparable."""
+    held_out = set(record.heldout.digests.tolist())
+    recordings = []
+    for recording in present:
+        path = recording.utterance.audio
+        unread = survey.unreadable(recording.utterance, f"{path} could not be read when the run began")
+        if unread.digest in held_out and path and not recording.problem and files.needs_pyav(path):
+            recordings.append(unread)
+        else:
+            recordings.append(recording)
+    return recordings
+
+
+def _cell(text: str) -> str:
+    """Return a cell that a spreadsheet shows as text. A tab, a line end or a quote could begin a formula too."""
+    text = spreadsheet_text(re.sub(r"[\t\r\n]", " ", text))
+    return f"'{text}" if text.startswith('"') else text
 
 
 def _flawed(recordings: Sequence[Recording], flaws: Sequence[str]) -> list[tuple[str, str]]:

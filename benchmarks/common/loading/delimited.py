@@ -17,6 +17,7 @@ ABOVE_HEADER = 20  # lines at most, such as a title
 INSPECTED = 100  # rows of a table without a header
 UNNAMED = re.compile(r"<\d+>")  # the names that the columns of such a table get
 NAME = re.compile(r"([^\W\d][\w.-]*)?")
+LONGEST_HEADER = 2**20  # characters. Splitting a huge row at each separator would take many times its memory
 # A line of a list: a number, a file's name, which may have spaces, or a word; and then the rest
 SPACED = re.compile(r"(\d+(?=\s+\S+$)|.+?\.[a-zA-Z]\w{1,3}|\S*)(?:\s+|$)(.*)")
 Skip = Callable[[str], None]  # is given a line that names a row, and says why it cannot be read
@@ -79,7 +80,7 @@ def _with_header(path: Path, columns: Sequence[str]) -> Layout:
     """
     lines = [*islice(text_files.lines(path), ABOVE_HEADER), "", ""]
     candidates = [
-        (number, separator, _split(line, separator))
+        (number, separator, _split(line[:LONGEST_HEADER], separator))
         for (number, line), separator in product(enumerate(lines[:-1], 1), SEPARATORS)
     ]
     wanted = {column.strip().lower() for column in columns}

@@ -1,0 +1,172 @@
+"""Find the frames of an MP3, so that soundfile decodes all of them, and can begin at any.
+
+An MP3 is a sequence of frames without an index. The first may be a Xing frame, which has their number instead of sound.
+Left alone, libsndfile stops after that number, or after a guess from the size of the first frame, and it seeks by
+reading from the start. FFmpeg's decoder would round differently, and so change the samples of stored runs.
+"""
+
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import BinaryIO, NamedTuple
+
+import numpy as np
+import soundfile
+
+from benchmarks.asr.loading.sound import sndfile
+from benchmarks.asr.loading.sound.streams import Stream, View, read_at, search, size_of
+
+FRAME = re.compile(rb"\xff[\xe2\xe3\xf2\xf3\xfa\xfb]")  # layer III of MPEG 2.5, 2 and 1
+TAG = re.compile(rb"ID3[\x02-\x04]\0.[\0-\x7f]{4}", re.DOTALL)
+FRAME_OR_TAG = re.compile(FRAME.pattern + b"|" + TAG.pattern, re.DOTALL)
+TAG_HEADER = 10  # bytes
+XING = (b"Xing", b"Info")
+INSPECTED = 48  # bytes of a frame, up to the number in a Xing frame
+MPEG_1 = 3
+RATES = {MPEG_1: (44_100, 48_000, 32_000), 2: (22_050, 24_000, 16_000), 0: (11_025, 12_000, 8_000)}
+MPEG_1_KILOBITS = (0, 32, 40, 48, 56, 64, 80, 96, 112, 128, 160, 192, 224, 256, 320, 0)
+MPEG_2_KILOBITS = (0, 8, 16, 24, 32, 40, 48, 56, 64, 80, 96, 112, 128, 144, 160, 0)
+LARGEST_FRAME = 1_441  # bytes
+MAX_STRAY = 1_000  # bytes between two frames of a stream
+MIN_FRAMES = 4  # in a row. Fewer may be other bytes that look like frames by chance
+STRIDE = 32  # frames in a row of the seek table. The decoder's rounding repeats after so many
+MAX_MISSING = 0.5  # seconds by which the frames may fall short of the announced number
+
+
+class Frame(NamedTuple):
+    """What the first four bytes of a frame say. `data` is the offset at which its sound, or "Xing", begins."""
+
+    rate: int
+    channels: int
+    samples: int
+    size: int
+    data: int
+
+
+def streams(file: BinaryIO) -> Iterator[Stream]:
+    """Yield each unbroken sequence of frames. Tags and other bytes may lie between them."""
+    size = size_of(file)
+    position = 0
+    while position < size:
+        position = after_tags(file, position)
+        stream = _stream_at(file, position, size)
+        if stream:
+            yield stream
+            position = stream.stop
+        else:
+            position = search(file, FRAME_OR_TAG, position + 1)
+
+
+def after_tags(file: BinaryIO, position: int) -> int:
+    """Skip any ID3 tags at this position."""
+    while True:
+        header = read_at(file, position, TAG_HEADER)
+        if not TAG.match(header):
+            return position
+        size = 0
+        for byte in header[-4:]:
+            size = size << 7 | byte
+        position += TAG_HEADER + size
+
+
+def decode(file: BinaryIO, stream: Stream, begin: int, count: int, block: int) -> Iterator[np.ndarray]:
+    count = min(count, stream.samples - begin)
+    if count <= 0:
+        return
+    table = stream.seek_table
+    # The decoder gets the first row, which it reads on opening, and then the row before the wanted one, because
+    # a frame may keep its data in earlier frames. All rows between these are cut out.
+    row = stream.row_at(begin) - 1
+    header = stream.header
+    start = stream.start
+    if row > 1:
+        header += read_at(file, stream.start, int(table[0, 2]))
+        start = int(table[row, 1])
+        begin -= int(table[row, 0] - table[1, 0])
+    if stream.header:
+        claimed_size = len(stream.header) + stream.stop - stream.start  # the decoder compares it with the Xing frame's
+    else:
+        claimed_size = (len(table) + 1) * STRIDE * LARGEST_FRAME  # so that its guess of the length is never too short
+    with soundfile.SoundFile(View(file, start, stream.stop, header, claimed_size)) as sound:
+        yield from sndfile.read_blocks(sound, begin, count, block)
+
+
+def _stream_at(file: BinaryIO, position: int, size: int) -> Stream | None:
+    content = read_at(file, position, INSPECTED)
+    first = _frame(content[:4])
+    if not first:
+        return None
+    start = position
+    announced = 0
+    if content.startswith(XING, first.data):
+        start += first.size
+        flags = int.from_bytes(content[first.data + 4 : first.data + 8], "big")
+        if flags & 1:
+            announced = int.from_bytes(content[first.data + 8 : first.data + 12], "big")
+
+    frames, bounds = _walk(file, first, start, size, announced or size)
+    if frames < MIN_FRAMES:
+        return None
+    stream = Stream("mp3", start, bounds[-1], rate=first.rate, channels=first.channels, samples=frames * first.samples)
+    first_samples = np.arange(0, frames, STRIDE) * first.samples
+    stream.seek_table = np.column_stack([first_samples, bounds[:-1], np.diff(bounds)])
+    if announced:
+        stream.header = read_at(file, position, first.size)
+        without_padding = sndfile.describe(file, position, stream.stop).samples
+        stream.samples = min(without_padding, stream.samples)
+        stream.is_truncated = (announced - frames) * first.samples > MAX_MISSING * first.rate
+    return stream
+
+
+def _walk(file: BinaryIO, like: Frame, position: int, size: int, limit: int) -> tuple[int, list[int]]:
+    """Count up to `limit` whole frames of one kind. Also return where every `STRIDE`-th begins, and the last ends."""
+    frames = 0
+    bounds = []
+    stop = position
+    while frames < limit:
+        content = read_at(file, position, INSPECTED)
+        frame = _frame(content[:4])
+        if not frame and position == stop and frames >= MIN_FRAMES:
+            position = _after_stray_bytes(file, position)
+            if position > stop:
+                continue
+        if not frame or frame.rate != like.rate or frame.channels != like.channels:
+            break
+        if position + frame.size > size or content.startswith(XING, frame.data):
+            break
+        if frames % STRIDE == 0:
+            bounds.append(position)
+        frames += 1
+        position += frame.size
+        stop = position
+    return frames, [*bounds, stop]
+
+
+def _after_stray_bytes(file: BinaryIO, position: int) -> int:
+    """Skip what the decoder skips too: tags, and a few bytes that cannot begin a frame."""
+    position = after_tags(file, position)
+    return position + max(read_at(file, position, MAX_STRAY).find(b"\xff"), 0)
+
+
+@cache
+def _frame(header: bytes) -> Frame | None:
+    """Parse four bytes. Return None if they begin no frame, or one that does not state its bit rate."""
+    if len(header) < 4 or not FRAME.match(header):
+        return None
+    version = header[1] >> 3 & 3
+    rate_index = header[2] >> 2 & 3
+    padding = header[2] >> 1 & 1
+    channels = 1 if header[3] >> 6 == 3 else 2
+    if version == MPEG_1:
+        samples = 1_152
+        kilobits = MPEG_1_KILOBITS[header[2] >> 4]
+        side_information = 17 if channels == 1 else 32
+    else:
+        samples = 576
+        kilobits = MPEG_2_KILOBITS[header[2] >> 4]
+        side_information = 9 if channels == 1 else 17
+    if not kilobits or rate_index == 3:
+        return None
+    rate = RATES[version][rate_index]
+    size = samples * kilobits * 1_000 // (8 * rate) + padding
+    return Frame(rate, channels, samples, size, len(header) + side_information)
