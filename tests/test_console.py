@@ -72,6 +72,13 @@ def test_packages_that_an_extra_lacks_are_named(monkeypatch):
         assert str(raised.value) == f"packages are missing ({named}): {command}"
 
 
+def test_an_installation_without_pyav_is_complete_enough(monkeypatch):
+    monkeypatch.setattr(metadata, "requires", lambda _: ['av>=14; extra == "asr"', 'kaldiio; extra == "asr"'])
+    monkeypatch.setattr(installed, "_is_installed", lambda _: False)
+    with pytest.raises(UserError, match=r"missing \(kaldiio\)"):
+        installed.check_extra("asr")
+
+
 def test_only_programs_that_read_images_need_torchvision(monkeypatch):
     monkeypatch.setattr(metadata, "requires", lambda _: ['torchvision>=0.19; extra == "train"'])
     monkeypatch.setattr(installed, "_is_installed", lambda _: False)

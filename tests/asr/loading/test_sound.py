@@ -105,6 +105,12 @@ def test_formats_of_phones_and_browsers_are_read_under_any_name(tmp_path, monkey
         np.testing.assert_allclose(part(path, begin, begin + 1, rate), sound[int(begin * rate) :][:rate], atol=1e-3)
 
 
+def test_raw_aac_may_change_its_sample_rate(tmp_path):
+    contents = [save(tmp_path / "a.aac", sweep(1, rate), rate).read_bytes() for rate in (16_000, 48_000)]
+    path = write(tmp_path / "joined.aac", b"".join(contents))
+    assert [features.duration(path), len(features.read_audio(path, RATE)) / RATE] == pytest.approx([2.1, 2.1], abs=0.1)
+
+
 def test_a_muted_stretch_keeps_its_length(tmp_path):
     path = save(tmp_path / "a.webm", sweep(5), muted=(2, 3))
     for sound in (features.read_audio(path, RATE)[3 * RATE :], part(path, 3, 5)):

@@ -31,6 +31,8 @@ MIN_GAP = 0.2  # seconds without packets that become silence, as while a microph
 MAX_GAP = 3_600  # a longer one is a damaged timestamp
 MAX_MISSING = 0.5  # seconds by which the packets may fall short of the announced duration
 PACKET_OFFSET = 2**14  # bytes after its reported position within which the data of a packet begin
+AAC_RATES = (96_000, 88_200, 64_000, 48_000, 44_100, 32_000, 24_000, 22_050, 16_000, 12_000, 11_025, 8_000, 7_350)
+AAC_PACKET = 1_024  # samples
 
 Packets = Iterator[tuple[int, Any]]  # each with the number of its first sample
 
@@ -143,12 +145,27 @@ def _converted(av: Any, stream: Stream, frames: Iterator[tuple[int, Any]]) -> It
 
 
 def _demuxed(file: BinaryIO, stream: Stream, track: Any) -> Packets:
-    """Yield all packets. Samples count from the first that the decoder gives, which drops the encoder's delay."""
+    """Return all packets. Samples count from the first that the decoder gives, which drops the encoder's delay."""
     packets = (packet for packet in track.container.demux(track) if packet.size)
+    if stream.format == "aac":
+        return _by_aac_headers(packets, stream.rate)
+    return _by_timestamps(file, stream, packets, float(track.time_base * stream.rate))
+
+
+def _by_aac_headers(packets: Iterator[Any], rate: int) -> Packets:
+    """Raw AAC has no timestamps, and those that FFmpeg makes up are wrong after a change of the sample rate."""
+    seconds = 0.0
+    for packet in packets:
+        yield round(seconds * rate), packet
+        rate_index = int.from_bytes(bytes(packet)[2:3], "big") >> 2 & 15
+        if rate_index < len(AAC_RATES):
+            seconds += AAC_PACKET / AAC_RATES[rate_index]
+
+
+def _by_timestamps(file: BinaryIO, stream: Stream, packets: Iterator[Any], samples_per_tick: float) -> Packets:
     lengths: list[int] = []  # of the first packet with sound, which may be trimmed, and of a whole one
     origin = 0
     sample = 0
-    samples_per_tick = float(track.time_base * stream.rate)
     for packet in packets:
         if len(lengths) < 2:
             sample = sum(lengths)

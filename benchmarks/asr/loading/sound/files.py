@@ -18,6 +18,7 @@ from horovod_dpsgd.errors import DataError
 
 USUAL_RATES = range(4_000, 400_000)
 MIN_CACHED = 2**17  # bytes. A smaller file is quickly scanned again
+LARGEST_CLIP = 2**21  # bytes
 MIN_JOINED = 128  # bytes of a file. Beginnings that are closer belong to the tracks of one Ogg file
 BEGINNINGS = [  # of Ogg, FLAC, WebM and MP4, long enough not to occur by chance
     re.compile(rb"OggS\0\x02\0{8}"),
@@ -49,7 +50,7 @@ def opened(path: Path, excerpt: Excerpt) -> Iterator[AudioFile]:
         raise DataError(f"{path} does not exist")
     try:
         with _source(path, excerpt) as file:
-            streams = _streams(path, file, is_read_in_parts=bool(excerpt.begin or excerpt.end))
+            streams = _streams(path, file, excerpt)
             for stream in streams:
                 if stream.rate not in USUAL_RATES:  # resampling from other rates may take minutes
                     raise DataError(f"{path} has {stream.rate:,} samples per second: its header is damaged")
@@ -80,11 +81,13 @@ def _source(path: Path, excerpt: Excerpt) -> BinaryIO:
     return path.open("rb")
 
 
-def _streams(path: Path, file: BinaryIO, is_read_in_parts: bool) -> list[Stream]:
+def _streams(path: Path, file: BinaryIO, excerpt: Excerpt) -> list[Stream]:
     if sndfile.WAV.match(read_at(file, 0, 12)):
         return list(sndfile.wav_streams(file))
     if isinstance(file, BytesIO):
         return [sndfile.describe(file, 0, size_of(file))]
+    # A table may give each of a million clips the offset 0 and its duration. These would only fill the cache
+    is_read_in_parts = excerpt.begin > 0 or (excerpt.end is not None and size_of(file) > LARGEST_CLIP)
     scan = partial(_scan, path, file, is_read_in_parts)
     if is_read_in_parts and size_of(file) > MIN_CACHED:
         return stream_cache.load_or_scan(path, scan)

@@ -134,12 +134,32 @@ def _walk(file: BinaryIO, like: Frame, position: int, size: int, limit: int) -> 
             break
         if position + frame.size > size or content.startswith(XING, frame.data):
             break
+        row = None
         if frames % STRIDE == 0:
             bounds.append(position)
-        frames += 1
-        position += frame.size
+            row = _row_pattern(content[:2], like).match(read_at(file, position, STRIDE * LARGEST_FRAME))
+        if row and frames + STRIDE <= limit:
+            frames += STRIDE
+            position += row.end()
+        else:
+            frames += 1
+            position += frame.size
         stop = position
     return frames, [*bounds, stop]
+
+
+@cache
+def _row_pattern(first_bytes: bytes, like: Frame) -> re.Pattern[bytes]:
+    """Match `STRIDE` frames of one kind and any bit rates, several times as fast as a loop over them."""
+    fourth_byte = rb"[\xc0-\xff]" if like.channels == 1 else rb"[\0-\xbf]"
+    choices = []
+    for third_byte in range(256):
+        frame = _frame(first_bytes + bytes([third_byte, 0]))
+        if frame and frame.rate == like.rate:
+            choices.append(rb"\x%02x%b.{%d}" % (third_byte, fourth_byte, frame.size - 4))
+    not_xing = rb"(?!.{%d}(?:Xing|Info))" % like.data
+    one_frame = not_xing + first_bytes + b"(?:%b)" % b"|".join(choices)
+    return re.compile(b"(?:%b){%d}" % (one_frame, STRIDE), re.DOTALL)
 
 
 def _after_stray_bytes(file: BinaryIO, position: int) -> int:
