@@ -5,16 +5,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_map
 
 NEED_A_LIBRARY = (
-    "convolution",
-    "mm",
-    "addmm",
-    "bmm",
-    "baddbmm",
-    "topk",
-    "_fft",
-    "embedding_dense",
-    "_scaled_dot_product",
-)
+    "convolution", "mm", "addmm", "bmm", "baddbmm", "topk", "cumsum", "_fft", "embedding_dense", "_scaled_dot_product",
+)  # fmt: skip
 
 
 class WithoutLibraries(TorchDispatchMode):
