@@ -158,12 +158,34 @@ def test_exponential_reaches_everyone_where_n_is_no_power_of_two(n):
     assert create("exponential", n).consensus_contraction() < 1
 
 
-@names
+@pytest.mark.parametrize("name", [name for name, kind in TOPOLOGIES.items() if not kind.relabelled])
 @sizes
 def test_a_period_repeats(name, n):
     topo = create(name, n, seed=3)
-    if not topo.relabelled:
-        assert all(np.array_equal(topo.matrix(t), topo.matrix(t + topo.period)) for t in STEPS)
+    for t in STEPS:
+        np.testing.assert_array_equal(topo.matrix(t), topo.matrix(t + topo.period))
+
+
+@pytest.mark.parametrize("name", [name for name, kind in TOPOLOGIES.items() if kind.relabelled])
+@sizes
+def test_a_random_topology_permutes_the_learners_of_one_matrix(name, n):
+    """`expected_gram` relies on this."""
+    topo = create(name, n, seed=3)
+
+    def unpermuted(step):
+        order = topo.permutation(step)
+        return topo.matrix(step)[np.ix_(order, order)]
+
+    for t in STEPS:
+        np.testing.assert_array_equal(unpermuted(t), unpermuted(0))
+
+
+def test_shares_can_be_read_and_a_subclass_may_use_the_name():
+    quarters = create("hierarchical", 4, node_of=(0, 0, 1, 1)).compressed(4)
+    assert (create("ring", 4).shares, quarters.shares, Lazy(quarters, 2).shares) == (1, 4, 4)
+    quarters.shares = [0.75, 0.25]
+    assert quarters.shares == [0.75, 0.25]
+    assert topology.shares_of(quarters) == 4
 
 
 @settings(max_examples=150, deadline=None, derandomize=True)

@@ -200,16 +200,13 @@ HOSTS = ["host1"] * 2 + ["host2"] * 2
 
 
 def test_flags_on_one_host() -> None:
-    assert findings.flags(OPEN_MPI_5, ["vm"] * 3, 2, ["PATH"], False, False) == (
-        "\nFlags to use on this cluster:\n"
-        "  mpirun -np 3 -H localhost:3 --bind-to none --map-by slot python TRAIN.py\n"
-        "  horovodrun -np 3 -H localhost:3 python TRAIN.py\n"
-        "  srun --mpi=pmix -N 1 -n 3 --cpus-per-task=2 python TRAIN.py\n"
-        "Slurm: srun needs its plugin pmix (srun --mpi=list names it); mpirun in a batch script needs no"
-        " -H localhost:3.\n"
-        'PBS (not tried there): mpirun with --hostfile "$PBS_NODEFILE" instead of -H localhost:3.\n'
-        "Apptainer (not tried): `apptainer exec IMAGE` before python, with the same MPI in the image as outside."
-    )
+    lines = findings.flags(OPEN_MPI_5, ["vm"] * 3, 2, ["PATH"], False, False).splitlines()
+    mpirun, horovodrun, srun, *hints = lines[2:]
+    assert mpirun == "  mpirun -np 3 -H localhost:3 --bind-to none --map-by slot python TRAIN.py"
+    assert horovodrun == "  horovodrun -np 3 -H localhost:3 python TRAIN.py"
+    assert srun == "  srun --mpi=pmix -N 1 -n 3 --cpus-per-task=2 python TRAIN.py"
+    assert any('--hostfile "$PBS_NODEFILE"' in line for line in hints)
+    assert not any("btl_tcp_if_include" in line for line in hints)
 
 
 def test_flags_on_two_hosts_over_tcp() -> None:

@@ -20,7 +20,7 @@ NAMES = {
         make_model micro_batches network order other_errors pretrained reported_as save_config save_data_record score
         shard_batches tokens_per_sample train_batches""",
     Topology: """consensus_contraction exchange expected_gram graph local_steps matrix partner partners period
-        permutation relabelled row spectral_gap strength summed""",
+        permutation relabelled row shares spectral_gap strength summed""",
 }
 
 

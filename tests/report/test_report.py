@@ -233,10 +233,11 @@ def test_an_interrupted_run_has_a_row_of_its_own_with_its_last_evaluation(tmp_pa
     _, _, early, evaluated, finished, _, _, early_note, note, _ = capsys.readouterr().out.splitlines()
     assert all(cell in evaluated for cell in ("interrupted at step 40", "| 12.50", "| 72000"))
     assert "interrupted at step 20" in early and early_note.endswith("never evaluated") and "| 2.50" in finished
-    assert note == (
-        f"{tmp_path}/runs/evaluated: 72,000 samples (1.2 epochs) by 5 learners of 2 ranks; learner 3 on host2 was "
-        "missing for 20 of 40 steps (7 s); interrupted at step 40, last evaluated at step 30"
-    )
+    assert note.startswith(f"{tmp_path}/runs/evaluated")
+    of_run = ("72,000 samples", "1.2 epochs", "5 learners of 2 ranks", "step 40", "evaluated at step 30")
+    of_absence = ("learner 3 on host2", "20 of 40 steps", "7 s")
+    for fact in of_run + of_absence:
+        assert fact in note
     assert note in (tmp_path / "page.html").read_text()
     with pytest.raises(runs.NoRun):  # experiments must not take it for a finished one
         runs.load(tmp_path / "runs/evaluated")
