@@ -14,6 +14,7 @@ from pydantic import ValidationError
 from torch import nn
 
 from horovod_dpsgd.algorithms import auto_topology
+from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
 
@@ -85,13 +86,25 @@ def undone(keys: Mapping[str, Any]) -> dict[str, Any]:
     if not keys.get("auto_topology") or not isinstance(chosen, list):  # `Recipe` refuses anything but a list
         return {}
     unset = {key: value for key, value in UNSET.items() if key in chosen}
-    if keys.get("compression") not in (auto_topology.COMPRESSION, auto_topology.HOST_COMPRESSION):
+    chosen_compression = auto_topology.COMPRESSION
+    if "ranks_per_learner" in chosen:
+        chosen_compression = auto_topology.HOST_COMPRESSION
+    if keys.get("compression") != chosen_compression:
         unset.pop("compression", None)  # the user has edited the file
     return {"topology": AUTO, "auto_topology": False, "auto_keys": [], **unset}
 
 
 def kept(keys: Mapping[str, Any], stored: Recipe) -> dict[str, Any]:
-    """Return the keys that "auto" stands for in a resumed run: those that the run has. Else there are none."""
+    """Return the keys that "auto" stands for in a resumed run: those that the run has. Else there are none.
+
+    Raises:
+        RecipeError: If `keys` ask for diagnostics, and the run's choice rules them out.
+    """
+    if keys.get("diagnostics") and "ranks_per_learner" in stored.auto_keys and stored.ranks_per_learner != 1:
+        raise RecipeError(
+            "--diagnostics needs one rank per learner, but topology auto has made each host of this run one learner: "
+            "resume without it, or start a new run from these weights with --init-from RUN --diagnostics"
+        )
     if keys.get("topology") != AUTO:
         return {}
     choice = {key: getattr(stored, key) for key in ("topology", "auto_topology", "auto_keys")}

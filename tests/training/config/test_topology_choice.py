@@ -5,6 +5,7 @@ import torch
 import yaml
 from conftest import REPOSITORY
 
+from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training.config import command_recipe, topology_choice
 
 LARGE = torch.nn.Linear(1000, 1000, device="meta")
@@ -97,7 +98,7 @@ def test_a_run_of_format_15_resumes_with_its_own_choice_but_does_not_pass_it_on(
     assert choice(started(f"--recipe {tmp_path}/config.yaml")) == HOSTS
 
 
-@pytest.mark.parametrize(("options", "compression"), [("--set compression=16", 16), ("", 64)])
+@pytest.mark.parametrize(("options", "compression"), [("--set compression=16", 16), ("", 64), ("", 4), (SGD, 16)])
 def test_a_new_run_keeps_a_compression_that_the_user_has_given_or_edited(tmp_path, options, compression):
     stored = started(f"--recipe fine-tune-resnet {options}")
     stored.compression = float(compression)
@@ -124,3 +125,11 @@ def test_an_elastic_job_resumes_a_choice_for_a_fixed_group_with_matching(tmp_pat
 def test_a_new_run_with_a_stored_recipe_chooses_again(tmp_path, options, node_of, expected):
     (tmp_path / "config.yaml").write_text(started("--recipe fine-tune-resnet").text())
     assert choice(started(f"--recipe {tmp_path}/config.yaml {options}", node_of)) == expected
+
+
+@pytest.mark.parametrize("again", ["", "--recipe fine-tune-resnet"])
+def test_host_learners_refuse_diagnostics_at_a_resume_with_advice_that_works(tmp_path, again):
+    (tmp_path / "config.yaml").write_text(started("--recipe fine-tune-resnet").text())
+    with pytest.raises(RecipeError, match="--init-from RUN --diagnostics"):
+        read(f"{again} --output {tmp_path} --resume --diagnostics")
+    assert choice(started(f"{again} --init-from {tmp_path} --diagnostics")) == QUARTERS
