@@ -19,6 +19,7 @@ from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets, merge_counts
 from benchmarks.common import interim
 from benchmarks.common.options import Options, parse
 from benchmarks.common.own_network import OwnNetwork
+from benchmarks.common.wording import say_nothing
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
@@ -106,7 +107,7 @@ class SpeechTask(Task):
             self._load_prepared(split)
         self.samples = len(self.train)
 
-        remark = say if may_fetch else lambda _line: None
+        remark = say if may_fetch else say_nothing
         if "unbounded_evaluations" not in recipe.legacy:
             limit = self.options.interim_samples
             self.interim_samples = interim.size(recipe, limit, len(self.chosen_heldout), "sub-sequences", remark)
@@ -250,19 +251,9 @@ class SpeechTask(Task):
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         batch_size = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.unroll * self.classes))
-        if part == "train":
-            source = self.train
-            samples = np.arange(self.samples)
-            batch_size = min(batch_size, self.recipe.samples_at_once(shards))  # gradients need more memory
-        else:
-            source = self.heldout
-            samples = self.chosen_heldout
-        if part == "interim":
-            samples = samples[interim.evenly_spread(self.interim_samples, len(samples))]
-
-        local = samples[shard::shards]
-        for start in range(0, len(local), batch_size):
-            frames, states = source.take(local[start : start + batch_size])
+        source = self.train if part == "train" else self.heldout
+        for indices in interim.shard_indices(self, self.recipe, self.chosen_heldout, part, shard, shards, batch_size):
+            frames, states = source.take(indices)
             yield self._batch(frames, states)
 
     def _batch(self, frames: np.ndarray, states: np.ndarray) -> Batch:

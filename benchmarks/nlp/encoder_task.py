@@ -13,6 +13,7 @@ from torch.nn import functional as F
 from benchmarks.common import lora, pretrained
 from benchmarks.common.loading.labels import MISSING
 from benchmarks.common.options import Column, Options, parse
+from benchmarks.common.wording import say_nothing
 from benchmarks.nlp import exporting, grouping
 from benchmarks.nlp.loading.tokenizing import SavedTokenizer
 from benchmarks.nlp.models import hugging_face, pretrained_head, vocabulary
@@ -71,7 +72,7 @@ class EncoderTask(Task):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
         self.by_lines = recipe.data_version == 1  # whether running text is tokenized line by line
-        self.say = say if may_fetch else lambda _line: None
+        self.say = say if may_fetch else say_nothing
 
         self.read(recipe.data_dir, may_fetch)
         self.classes = len(self.class_names)

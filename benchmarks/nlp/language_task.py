@@ -409,19 +409,9 @@ class LanguageTask(Task):
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         batch_size = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.block_size * self.classes))
-        if part == "train":
-            blocks = self.train
-            samples = np.arange(self.samples)
-            batch_size = min(batch_size, self.recipe.samples_at_once(shards))  # gradients need more memory
-        else:
-            blocks = self.heldout
-            samples = self.evaluated
-        if part == "interim":
-            samples = samples[interim.evenly_spread(self.interim_samples, len(samples))]
-
-        rows = samples[shard::shards] % len(blocks)
-        for start in range(0, len(rows), batch_size):
-            yield self._batch(blocks[rows[start : start + batch_size]])
+        blocks = self.train if part == "train" else self.heldout
+        for indices in interim.shard_indices(self, self.recipe, self.evaluated, part, shard, shards, batch_size):
+            yield self._batch(blocks[indices % len(blocks)])  # synthetic text repeats its blocks
 
     def _batch(self, samples: np.ndarray) -> Batch:
         return (torch.from_numpy(samples.astype(np.int64)),)

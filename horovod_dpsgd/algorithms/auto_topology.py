@@ -17,6 +17,7 @@ from dataclasses import replace
 from statistics import fmean
 
 from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.job.placement import are_hosts_equal
 from horovod_dpsgd.mixing import Mixing, refusal
 from horovod_dpsgd.topology import Hierarchical, Matching
 
@@ -36,7 +37,7 @@ def choose(mixing: Mixing, node_of: Sequence[int], weights: int, asynchronous: b
 
     Args:
         mixing: The user's options. A `compression` among them is kept, and rules out `hierarchical`.
-        node_of: The node of each learner, in a fixed group with one rank for each learner.
+        node_of: The host of each learner, in a fixed group with one rank for each learner.
         weights: The number of trained weights.
         asynchronous: Whether the algorithm is AD-PSGD.
     """
@@ -47,11 +48,6 @@ def choose(mixing: Mixing, node_of: Sequence[int], weights: int, asynchronous: b
     if suits_the_job and suits_the_options:
         return Hierarchical.name, compressed
     return Matching.name, mixing
-
-
-def are_hosts_equal(node_of: Sequence[int]) -> bool:
-    """Return whether all hosts have the same number of ranks, so that each can be one learner."""
-    return len(set(Counter(node_of).values())) == 1
 
 
 def suggest(algorithm: Algorithm, setting: str, host_setting: str | None = None) -> None:

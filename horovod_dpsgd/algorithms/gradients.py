@@ -60,6 +60,8 @@ class Gradients(ABC):
 
     def compression(self, step: int) -> float:
         """Return by which factor the gradients of a step are compressed."""
+        if self.algorithm.settings.rounds_gradients:
+            return self.algorithm.parameters.dtype.itemsize / 2
         return 1.0
 
     def close(self) -> None:

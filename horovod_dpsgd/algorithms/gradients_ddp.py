@@ -79,9 +79,9 @@ class ByDDP(Gradients):
         return True
 
     def compression(self, step: int) -> float:
-        if self._compression is None and self.algorithm.settings.rounds_gradients:
-            return self.algorithm.parameters.dtype.itemsize / 2
-        if self._compression is None or step <= FIRST_COMPRESSED:
+        if self._compression is None:
+            return super().compression(step)
+        if step <= FIRST_COMPRESSED:
             return 1.0
         rate, *_ = self._compression.compression_stats()
         return rate or 1.0  # 0: no step has been compressed yet

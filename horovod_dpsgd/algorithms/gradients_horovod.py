@@ -63,11 +63,6 @@ class ByHorovod(Gradients):
         self.exposed_seconds = time.perf_counter() - start
         return True
 
-    def compression(self, step: int) -> float:
-        if self.algorithm.settings.rounds_gradients:
-            return self.algorithm.parameters.dtype.itemsize / 2
-        return 1.0
-
     def _send_unused(self) -> None:
         """All-reduce zeros for each parameter that got no gradient on this learner in this step.
 

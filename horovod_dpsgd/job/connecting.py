@@ -16,6 +16,8 @@ from horovod_dpsgd.system import network, processes, tcp
 
 log = logging.getLogger(__name__)
 
+_connected: Learners | None = None
+
 
 def connect_any() -> Learners:
     """Return the learners of this job, whether it is elastic or a fixed group."""
@@ -28,6 +30,7 @@ def connect() -> Learners:
     From then on an exception on one of several learners ends the whole job. Raises MachineError if several processes
     were started but nothing connects them, and in a worker process that a learner has started.
     """
+    global _connected
     if sys.platform != "linux":
         raise MachineError(f"horovod_dpsgd needs Linux, not {sys.platform}: use a container or a virtual machine")
     if processes.parent_rank_info() is not None:
@@ -40,9 +43,9 @@ def connect() -> Learners:
             "this needs a fixed group of learners, but DPSGD_MEET is set: elastic jobs are for Trainer, accelerate and "
             "training loops with horovod_dpsgd.DecentralizedOptimizer (docs/elastic.md)"
         )
-    if _connect.cache_info().currsize and _is_outdated(_connect()):
-        _connect.cache_clear()
-    return _connect()
+    if _connected is None or _is_outdated(_connected):
+        _connected = _connect()
+    return _connected
 
 
 def _is_outdated(learners: Learners) -> bool:
@@ -50,7 +53,6 @@ def _is_outdated(learners: Learners) -> bool:
     return learners.group.is_replaced or processes.size_by_pytorch() > learners.size
 
 
-@functools.lru_cache(maxsize=1)
 def _connect() -> Learners:
     is_launched = processes.is_launched() or TORCHRUN in os.environ
     if is_launched:

@@ -15,7 +15,7 @@ from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job import coded_mean
 from horovod_dpsgd.job.groups import Done, Group, Mailbox
 from horovod_dpsgd.job.groups.group import packed, unpacked
-from horovod_dpsgd.job.placement import Placement
+from horovod_dpsgd.job.placement import Placement, are_hosts_equal
 from horovod_dpsgd.job.waiting import CallError, PeerLost, wait_until
 from horovod_dpsgd.job.whereabouts import Whereabouts, in_calls
 from horovod_dpsgd.pytorch import timeline
@@ -232,7 +232,7 @@ class Learners(Placement):
             return self.mean(flat)
         self._begin_collective(f"a coded mean of {_described(flat)}")
         sizes = [t.numel() for t in tensors]
-        if not 1 < self.nodes < self.size or len(set(map(self.node_of.count, self.node_of))) > 1:
+        if not 1 < self.nodes < self.size or not are_hosts_equal(self.node_of):
             self._coded_mean().average_(flat, sizes, range(len(flat)))
             return flat
         # A node averages by itself first, and each of its ranks codes a part. So one model's codes cross its link

@@ -1,6 +1,7 @@
 """The ranks, nodes and hosts of a job's learners. Nothing here communicates."""
 
-from collections.abc import Iterable
+from collections import Counter
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 
@@ -64,3 +65,8 @@ class Placement:
         if between_nodes and self.shares_memory_with((self.rank + 1) % self.size):
             return 0
         return 2 * (self.size - 1) * nbytes // self.size
+
+
+def are_hosts_equal(node_of: Sequence[int]) -> bool:
+    """Return whether all hosts have the same number of ranks."""
+    return len(set(Counter(node_of).values())) == 1

@@ -4,6 +4,8 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Literal, TypeAlias
 
+from horovod_dpsgd.job.placement import are_hosts_equal
+
 RanksPerLearner: TypeAlias = int | Literal["host"] | None
 
 
@@ -15,7 +17,7 @@ def members(node_of: Sequence[int], ranks_per_learner: RanksPerLearner) -> list[
     size = ranks_per_learner or 1
     counts = list(Counter(node_of).values())
     if size == "host":
-        if len(set(counts)) > 1:
+        if not are_hosts_equal(node_of):
             raise ValueError(
                 f'ranks_per_learner="host" needs the same number of ranks on each host, but the hosts have {counts}: '
                 "give a number that divides all of these"

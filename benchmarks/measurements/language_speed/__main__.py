@@ -10,7 +10,6 @@ import tempfile
 from contextlib import redirect_stdout
 from io import StringIO
 from pathlib import Path
-from statistics import median
 
 import torch
 
@@ -18,6 +17,7 @@ from benchmarks.measurements.language_speed import tokenizing, training
 from benchmarks.measurements.language_speed.comparison import Comparison, Measured
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.report.table import median_and_range
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.terminal.command_line import OneLineParser, count
@@ -75,15 +75,11 @@ def report(comparison: Comparison, rounds: int) -> None:
     print(f"\n| {' | '.join(header)} |\n{'|---' * len(header)}|")
     for name, measured in turns.items():
         ratios = [our.rate / their.rate for our, their in zip(ours, measured, strict=True)]
-        cells = [name, _with_range([each.rate for each in measured], ",.0f")]
-        cells.append("" if measured is ours else _with_range(ratios, ".2f"))
+        cells = [name, median_and_range([each.rate for each in measured], 0)]
+        cells.append("" if measured is ours else median_and_range(ratios, 2))
         if has_padding:
             cells.append(f"{100 * measured[0].done / (measured[0].padded or 1):.0f} %")
         print(f"| {' | '.join(cells)} |", flush=True)
-
-
-def _with_range(values: list[float], form: str) -> str:
-    return f"{median(values):{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
 if __name__ == "__main__":

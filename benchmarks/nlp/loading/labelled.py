@@ -14,7 +14,7 @@ import numpy as np
 from benchmarks.common.loading import labels, splits, tables, untrained
 from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import MissingColumn, are_shards, as_bytes
-from benchmarks.common.wording import abridged, not_read
+from benchmarks.common.wording import abridged, not_read, say_nothing
 from benchmarks.nlp.loading import layouts
 from benchmarks.nlp.loading.split_files import SplitFiles
 from benchmarks.nlp.loading.texts import Text
@@ -107,7 +107,7 @@ class Reader(NamedTuple):
     def labels_in(self, part: Text, folder: Path, name: str) -> set[str]:
         """Return the labels of a part without a remark. Files that are no labelled texts have none."""
         try:
-            return {label for _, label in self._replace(say=lambda _line: None).part(part, folder, name)}
+            return {label for _, label in self._replace(say=say_nothing).part(part, folder, name)}
         except DataError:
             return set()
 

@@ -15,6 +15,7 @@ from torch import nn
 
 from horovod_dpsgd.algorithms import auto_topology
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.job.placement import are_hosts_equal
 from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
 
@@ -39,7 +40,7 @@ def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, A
         return {}
     ranks_per_host = max(Counter(node_of).values())
 
-    if allows_host_learners(recipe) and auto_topology.are_hosts_equal(node_of):
+    if allows_host_learners(recipe) and are_hosts_equal(node_of):
         # A number, and not "host": the learners then stay the same if the run resumes on other hosts
         choice: dict[str, Any] = {"ranks_per_learner": ranks_per_host}
         if recipe.compression == "none":
