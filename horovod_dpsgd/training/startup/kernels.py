@@ -1,4 +1,4 @@
-"""Set and check the precision of GPU kernels: the recipe keys `fast_kernels` (TF32, cuDNN's autotuner) and `amp`."""
+"""Set and check the precision of kernels: the recipe keys `fast_kernels` (TF32, cuDNN's autotuner) and `amp`."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -58,6 +58,27 @@ def gains_from_amp() -> bool:
 
 
 def check_recurrent_layers(model: nn.Module, warn: Callable[[str], None]) -> None:
+    """Prepare a model's recurrent layers for `amp`, which PyTorch does not support for them on every device."""
+    has_lstm_on_cpu = any(isinstance(layer, nn.LSTM) and next(layer.parameters()).is_cpu for layer in model.modules())
+    if has_lstm_on_cpu and not _can_autocast_lstm_on_cpu():
+        torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
+        warn("oneDNN cannot run an LSTM in bfloat16 on this CPU, so it is turned off: training is faster without --amp")
+    _watch_for_float16(model, warn)
+
+
+def _can_autocast_lstm_on_cpu() -> bool:
+    """PyTorch chooses oneDNN for an input in float32, before autocast converts it. That fails without AVX-512."""
+    with torch.random.fork_rng(devices=[]):
+        lstm = nn.LSTM(1, 1, device="cpu")
+    try:
+        with torch.autocast("cpu", torch.bfloat16):
+            lstm(torch.zeros(1, 1, 1, device="cpu"))
+    except RuntimeError:
+        return False
+    return True
+
+
+def _watch_for_float16(model: nn.Module, warn: Callable[[str], None]) -> None:
     """Warn in the first training step if autocast gives a recurrent layer float16, as PyTorch 2.10 does on a GPU.
 
     Only the layer's output can tell, since the model may turn autocast off around it.
