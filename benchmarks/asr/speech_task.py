@@ -1,5 +1,6 @@
 """Supply the data, model and loss of the paper's speech experiments, which classify each frame by its tied state."""
 
+import hashlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Literal
@@ -22,7 +23,8 @@ from benchmarks.common.own_network import OwnNetwork
 from benchmarks.common.wording import say_nothing
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import Batch, Recipe, Score, Task
+from horovod_dpsgd.training import Batch, Recipe, Score
+from horovod_dpsgd.training.recorded_task import ChecksummedTask
 from horovod_dpsgd.training.storage.data_record import DataRecord, Part
 
 EVALUATION_LOGITS = {"cpu": 2**23, "cuda": 2**27}  # in a held-out batch: 32 MB, 512 MB
@@ -31,6 +33,7 @@ SYNTHETIC_STATES = 5_000  # unless the recipe sets model_options.states
 SYNTHETIC_SAMPLES = {"swb300": 4_000_000, "swb2000": 30_000_000}  # Section 4.2; other tasks have 50,000
 HOURS = {"swb300": 300, "swb2000": 2000}  # Section 4.2
 SYNTHETIC_HELDOUT = 200
+COMPARED = 1000  # sub-sequences of each part that hosts read to compare their data
 
 
 class DataOptions(Options):
@@ -70,7 +73,7 @@ def own_network(recipe: Recipe, input: int, states: int) -> OwnNetwork:
     return OwnNetwork(recipe, sizes, torch.zeros(frames, input), (frames, states), outputs="states")
 
 
-class SpeechTask(Task):
+class SpeechTask(ChecksummedTask):
     """Classify each frame of speech by its tied state.
 
     A sample is a sub-sequence of frames, and a batch has frames [B, T, D] and states [B, T]. Loss and error are means
@@ -128,6 +131,18 @@ class SpeechTask(Task):
         train = Part("train", manifest.data, no_names, no_labels, prepared.digests("train"))
         heldout = Part(manifest.heldout_split, manifest.data, no_names, no_labels, prepared.digests("heldout"))
         DataRecord((), train, heldout).save(folder)
+
+    def checksum_of_contents(self) -> str:
+        """Cover everything that the data were prepared from, but only some of the frames, which may fill a terabyte."""
+        if not self.prepared:
+            return ""
+        checksum = hashlib.sha256()
+        for name, part in (("train", self.train), (self.prepared.scored, self.heldout)):
+            checksum.update(self.prepared.manifest.parts[name].inputs.encode())
+            frames, states = part.take(interim.evenly_spread(COMPARED, len(part)))
+            checksum.update(frames.tobytes())
+            checksum.update(states.tobytes())
+        return checksum.hexdigest()
 
     # ---- loading ----
 

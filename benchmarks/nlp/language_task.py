@@ -17,7 +17,7 @@ from benchmarks.common import interim
 from benchmarks.common.loading.rules import Rules
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.common.own_network import load_code
-from benchmarks.common.wording import abridged
+from benchmarks.common.wording import abridged, say_nothing
 from benchmarks.nlp import exporting, models, unigram
 from benchmarks.nlp.loading import corpora, dialogues, layouts, token_files
 from benchmarks.nlp.loading.split_files import SplitFiles
@@ -35,7 +35,8 @@ from benchmarks.nlp.models import experts, hugging_face
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import Batch, Order, Recipe, Score, Task
+from horovod_dpsgd.training import Batch, Order, Recipe, Score
+from horovod_dpsgd.training.recorded_task import ChecksummedTask
 from horovod_dpsgd.training.storage import trained_tokens
 from horovod_dpsgd.training.storage.data_record import DataRecord, digest
 
@@ -88,7 +89,7 @@ class DataOptions(Options):
         return named
 
 
-class LanguageTask(Task):
+class LanguageTask(ChecksummedTask):
     """Predict every token of a block but the first from those before it. A batch is (tokens [B, block_size],).
 
     Samples are non-overlapping blocks of `block_size` tokens. Tokens left over at the end of the text are not used.
@@ -113,13 +114,14 @@ class LanguageTask(Task):
     largest_token: int | None = None  # that occurs in the text
     token_counts: np.ndarray | None = None  # in the training text
     balancing_weight = 0.0  # the factor of the experts' balancing loss; `make_model` sets it
+    _token_checksums: tuple[str, ...] = ()  # of each text that was read
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True, scored: Tokens | None = None) -> None:
         self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
         self.order = self.options.order
         self.pretrained = bool(recipe.model_options.get("pretrained"))
-        self.say = say if may_fetch else lambda _line: None
+        self.say = say if may_fetch else say_nothing
         self.by_lines = recipe.data_version == 1  # whether a text is tokenized line by line
         if scored:
             self._hold_out(scored)
@@ -243,6 +245,7 @@ class LanguageTask(Task):
     def _tokenize(self, text: Text, part: str, tokenizer: TokenizerSource, may_fetch: bool) -> Tokens:
         """Return the tokens of one part, from the cache if it has them, and tell the user what was read."""
         tokens = token_files.load(self._as_tokenized(text), tokenizer, f"{self.recipe.task}-{part}", verify=may_fetch)
+        self._token_checksums += (tokens.checksum,)
         self.say(f"{part}: read {layouts.listed(text.paths)} ({tokens.lines:,} {text.unit})")
         for warning in tokens.warnings:
             self.say(f"warning: {warning}")
@@ -298,6 +301,9 @@ class LanguageTask(Task):
             train = self.files.part("train", digests(self.train))
             heldout = self.files.part("heldout", digests(self.heldout))
             DataRecord((), train, heldout).save(folder)
+
+    def checksum_of_contents(self) -> str:
+        return " ".join(self._token_checksums)
 
     def known_by(self) -> dict[str, float]:
         fingerprint = super().known_by()

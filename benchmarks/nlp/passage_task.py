@@ -3,6 +3,7 @@
 --data-dir DIR holds train/CLASS.txt and valid/CLASS.txt for each class, directly or in a folder passages.
 """
 
+import hashlib
 from pathlib import Path
 
 import numpy as np
@@ -19,9 +20,10 @@ from benchmarks.nlp.models import hugging_face, vocabulary
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch
+from horovod_dpsgd.training.recorded_task import ChecksummedTask
 
 
-class PassageTask(EncoderTask):
+class PassageTask(EncoderTask, ChecksummedTask):
     """Classify passages of `block_size` tokens.
 
     Each class has as many passages as the shortest text, evenly spread over its own. So guessing has the loss ln K.
@@ -57,6 +59,13 @@ class PassageTask(EncoderTask):
             f"{self.samples:,} passages of {self.options.block_size} tokens in {len(train_files)} classes; "
             f"held out: {self.heldout_samples:,}"
         )
+
+    def checksum_of_contents(self) -> str:
+        checksum = hashlib.sha256()
+        for part in ("train", "heldout"):
+            tokens = self.parts[part][0]
+            checksum.update(tokens.contiguous().numpy().data)
+        return checksum.hexdigest()
 
     def _passages(self, files: list[Path], limit: int | None, may_fetch: bool) -> Batch:
         """Return equally many passages of each file, at most `limit`: their tokens [N, block_size] and labels [N]."""

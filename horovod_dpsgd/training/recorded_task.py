@@ -1,4 +1,4 @@
-"""The base class of tasks that record each of their labelled samples."""
+"""The base classes of tasks whose data can be compared between hosts: by a checksum, or sample by sample."""
 
 from abc import abstractmethod
 from pathlib import Path
@@ -6,6 +6,17 @@ from pathlib import Path
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.storage.data_record import DataRecord
 from horovod_dpsgd.training.task import Task
+
+
+class ChecksummedTask(Task):
+    """A task whose samples have no names or labels to compare, such as the blocks of a text."""
+
+    @abstractmethod
+    def checksum_of_contents(self) -> str:
+        """Return a checksum of this host's training and held-out data, which does not depend on their location.
+
+        It is only compared between the hosts of a running job, and is never stored.
+        """
 
 
 class RecordedTask(Task):

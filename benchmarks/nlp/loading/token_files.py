@@ -44,6 +44,7 @@ class Tokens:
         lines: Number of lines.
         tokenizer: Its digest.
         tokenizer_file: A copy of it.
+        checksum: The SHA-256 of the cached tokens, or "" if these are not a whole file of the cache.
     """
 
     numbers: np.ndarray
@@ -53,6 +54,7 @@ class Tokens:
     tokenizer: str
     warnings: tuple[str, ...] = ()
     tokenizer_file: Path | None = None
+    checksum: str = ""
 
     @property
     def vocabulary(self) -> int:
@@ -114,7 +116,7 @@ def _map(folder: Path, verify: bool) -> Tokens | None:
         words = manifest["words"]
         lines = manifest["lines"]
         digest = manifest["tokenizer"]
-        return Tokens(numbers, counts, words, lines, digest, warnings, folder / FILE)
+        return Tokens(numbers, counts, words, lines, digest, warnings, folder / FILE, checksum)
     except (OSError, ValueError, KeyError, TypeError):
         return None
 

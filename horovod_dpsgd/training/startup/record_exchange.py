@@ -4,6 +4,7 @@ The record of ImageNet has megabytes, so it is neither in the heartbeats nor in 
 they catch up. A learner asks with the checksum of its own record, and gets the other's only if that differs.
 """
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -50,8 +51,33 @@ class RecordExchange:
 
     def offer(self, record: DataRecord | None) -> None:
         """Answer with this record from now on, also those that have asked already."""
-        checksum = record.checksum() if record else ""
-        content = record.to_bytes() if record else b""
+        if record:
+            self._offer(record.checksum(), record.to_bytes())
+        else:
+            self._offer("", b"")
+
+    def compare(self, checksum: str, on_difference: Callable[[Peer], None]) -> None:
+        """In place of `offer`, for data that have only a checksum: report the first learner that has another one.
+
+        This does not wait for the answers, because another host may still be tokenizing its text for hours.
+        """
+
+        def take_reply(peer: Peer, reply: Message) -> None:
+            has_reported = any(earlier.content for earlier in self._replies.values())
+            self._take_reply(peer, reply)
+            if self._replies[peer].content and not has_reported:
+                on_difference(peer)
+
+        self._offer(checksum, checksum.encode())
+        with self._network.changed:
+            self._network.handlers[REPLY] = take_reply
+            for peer in self._sources():
+                self._ask(peer)
+
+    def _ask(self, peer: Peer) -> None:
+        peer.post(Message({"tag": [REQUEST], "checksum": self._checksum}))
+
+    def _offer(self, checksum: str, content: bytes) -> None:
         with self._network.changed:
             self._checksum = checksum
             self._content = content
@@ -69,7 +95,7 @@ class RecordExchange:
 
         def have_replied() -> bool:
             for peer in self._sources() - asked:
-                peer.post(Message({"tag": [REQUEST], "checksum": self._checksum}))
+                self._ask(peer)
                 asked.add(peer)
             return self._sources() <= self._replies.keys()
 

@@ -10,7 +10,7 @@ from horovod_dpsgd.job.elastic.learners import Leader
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.recorded_task import RecordedTask
+from horovod_dpsgd.training.recorded_task import ChecksummedTask, RecordedTask
 from horovod_dpsgd.training.startup.record_exchange import RecordExchange
 from horovod_dpsgd.training.storage.data_changes import Changes, are_many
 from horovod_dpsgd.training.storage.data_record import DataRecord
@@ -21,19 +21,54 @@ ADVICE = "give all hosts the same copy of the data"
 
 def check_ranks(task: Task, ranks: Learners) -> None:
     """Raise DataError, on all ranks of a fixed group, if one has other data than rank 0. Collective."""
-    own = task.samples_in_use() if isinstance(task, RecordedTask) and ranks.size > 1 else None
-    checksums = ranks.gather(own.checksum() if own else None)
-    if None not in checksums and len(set(checksums)) > 1:
-        first = ranks.broadcast(own)
-        differing = next(rank for rank, checksum in enumerate(checksums) if checksum != checksums[0])
-        name = f"learner {ranks.rank} on {ranks.hosts[ranks.rank]}"
-        changes = None
-        if own and checksums[ranks.rank] != checksums[0]:
-            changes = Changes.between(first, own)
-        ranks.all_or_none(partial(_refuse_other_samples, changes, name), "comparing the data")
-        if changes and ranks.rank == differing:
-            _warn_of_small_changes(changes, name)
+    if ranks.size == 1:
+        return
+    _compare_records(task, ranks)
     _check_sizes_and_classes(task, ranks)
+    _compare_checksums(task, ranks)
+
+
+def _name(rank: int, ranks: Learners) -> str:
+    return f"rank {rank} on {ranks.hosts[rank]}"
+
+
+def _first_that_differs(checksums: list[str | None]) -> int | None:
+    """Return the first rank whose checksum is not rank 0's, or None if all are equal or one is unknown."""
+    if None in checksums:
+        return None
+    for rank, checksum in enumerate(checksums):
+        if checksum != checksums[0]:
+            return rank
+    return None
+
+
+def _compare_records(task: Task, ranks: Learners) -> None:
+    own = task.samples_in_use() if isinstance(task, RecordedTask) else None
+    checksums = ranks.gather(own.checksum() if own else None)
+    differing = _first_that_differs(checksums)
+    if differing is None:
+        return
+
+    first = ranks.broadcast(own)  # only now, because a record can have megabytes
+    name = _name(ranks.rank, ranks)
+    changes = None
+    if own and checksums[ranks.rank] != checksums[0]:
+        changes = Changes.between(first, own)
+    ranks.all_or_none(partial(_refuse_other_samples, changes, name), "comparing the data")
+    if changes and ranks.rank == differing:
+        _warn_of_small_changes(changes, name)
+
+
+def _compare_checksums(task: Task, ranks: Learners) -> None:
+    """Only warn, because a checksum cannot tell a corrected typo from another data set."""
+    own = task.checksum_of_contents() if isinstance(task, ChecksummedTask) else None
+    differing = _first_that_differs(ranks.gather(own))
+    if ranks.rank == differing:
+        _warn_of_other_contents(_name(ranks.rank, ranks), _name(0, ranks))
+
+
+def _warn_of_other_contents(name: str, other: object) -> None:
+    say(f"warning: the training or held-out data of {name} differ from those of {other}: {ADVICE}")
 
 
 def _refuse_other_samples(changes: Changes | None, name: str) -> None:
@@ -42,7 +77,7 @@ def _refuse_other_samples(changes: Changes | None, name: str) -> None:
         return
     is_different = (changes.gone | changes.relabelled | changes.moved).any() or changes.added.any()
     if is_different or are_many(changes.estimated_replaced, len(changes.match)):
-        raise DataError(f"{name} has other data than learner 0: {'; '.join(changes.describe())}: {ADVICE}")
+        raise DataError(f"{name} has other data than rank 0: {'; '.join(changes.describe())}: {ADVICE}")
 
 
 def _warn_of_small_changes(changes: Changes, name: str) -> None:
@@ -50,20 +85,20 @@ def _warn_of_small_changes(changes: Changes, name: str) -> None:
     if not np.array_equal(changes.match, np.arange(len(changes.match))):
         phrases.append("the samples are in another order, so some count twice in an epoch or a score, and others never")
     if phrases:
-        say(f"warning: {name} has other files than learner 0: {'; '.join(phrases)}: {ADVICE}")
+        say(f"warning: {name} has other files than rank 0: {'; '.join(phrases)}: {ADVICE}")
 
 
 def _check_sizes_and_classes(task: Task, ranks: Learners) -> None:
-    """This is all that can be compared of a task without a record."""
+    """These can be compared for any task, including a user's own."""
     everyone = ranks.gather((task.samples, task.data, zlib.crc32(ascii(task.class_names).encode())))
     first_samples, first_data, first_classes = everyone[0]
     for rank, (samples, data, classes) in enumerate(everyone):
-        name = f"learner {rank} on {ranks.hosts[rank]}"
+        name = _name(rank, ranks)
         if (samples, data) != (first_samples, first_data):
             sizes = f"{first_samples:,} and {samples:,} training samples"
-            raise DataError(f"learner 0 has {first_data}, {name} has {data} ({sizes})")
+            raise DataError(f"rank 0 has {first_data}, {name} has {data} ({sizes})")
         if classes != first_classes:
-            raise DataError(f"{name} has other class names than learner 0")
+            raise DataError(f"{name} has other class names than rank 0")
 
 
 def record_of_job(task: Task, recipe: Recipe, leader: Leader) -> DataRecord | None:
@@ -76,6 +111,9 @@ def record_of_job(task: Task, recipe: Recipe, leader: Leader) -> DataRecord | No
     """
 
     def agree(exchange: RecordExchange) -> DataRecord | None:
+        if isinstance(task, ChecksummedTask):
+            exchange.compare(task.checksum_of_contents(), partial(_warn_of_other_contents, f"learner {leader.place}"))
+            return None
         own = task.record_of_run() if isinstance(task, RecordedTask) else None
         exchange.offer(own)
         record = exchange.fetch_if_other()

@@ -11,7 +11,7 @@ from support.elastic_networks import Networks, in_thread, until
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.elastic.peer import Stage
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.recorded_task import RecordedTask
+from horovod_dpsgd.training.recorded_task import ChecksummedTask, RecordedTask
 from horovod_dpsgd.training.startup import same_data
 from horovod_dpsgd.training.storage.data_record import DataRecord, Part, TrainedSamples
 
@@ -38,13 +38,25 @@ class Found(RecordedTask):
         return self.found
 
 
-def check_second_rank(own):
+class Text(ChecksummedTask):
+    make_model = train_batches = shard_batches = loss = score = None
+    data = "text"
+    samples = 100
+
+    def __init__(self, checksum):
+        self.checksum = checksum
+
+    def checksum_of_contents(self):
+        return self.checksum
+
+
+def check_second_rank(own, kind=Found):
     """Runs the check of rank 1, beside a rank 0 that has the usual record."""
     first = record()
     ranks = SimpleNamespace(rank=1, size=2, hosts=["a", "b"], broadcast=lambda _: first)
     ranks.gather = lambda thing: [first.checksum() if isinstance(thing, str) else thing, thing]
     ranks.all_or_none = lambda work, _what: work()
-    same_data.check_ranks(Found(own), ranks)
+    same_data.check_ranks(kind(own), ranks)
 
 
 @pytest.mark.parametrize(
@@ -59,22 +71,22 @@ def check_second_rank(own):
 )
 def test_a_fixed_group_is_refused_with_what_differs(own, difference):
     line = error_line(DataError, check_second_rank, own)
-    assert line.startswith(f"learner 1 on b has other data than learner 0: {difference}: ")
+    assert line.startswith(f"rank 1 on b has other data than rank 0: {difference}: ")
 
 
 def test_equal_copies_pass_silently_and_one_damaged_file_with_a_warning(capsys):
     check_second_rank(record())
     assert not capsys.readouterr().err
     check_second_rank(record(replaced=[3]))
-    assert capsys.readouterr().err.startswith("warning: learner 1 on b has other files")
+    assert capsys.readouterr().err.startswith("warning: rank 1 on b has other files")
 
 
-def start(network, own, stored_run=None):
+def start(network, own, stored_run=None, kind=Found):
     """Returns a future of the record that this learner has to take."""
     recipe = Recipe(task="pets", model="mlp", lr=1, batch_size=2, epochs=1)
     recipe.stored_run = stored_run
     leader = SimpleNamespace(place=network.status.place, call=lambda work: work(SimpleNamespace(network=network)))
-    return in_thread(same_data.record_of_job, Found(own), recipe, leader)
+    return in_thread(same_data.record_of_job, kind(own), recipe, leader)
 
 
 def add(job):
@@ -102,3 +114,23 @@ def test_the_record_of_a_resuming_learner_reaches_an_older_one_and_then_a_late_o
         assert start(late, grown, tmp_path).result(PATIENCE).checksum() == of_job.checksum()
         other = start(add(job), record(relabelled=range(60)))
         assert "learner 3 has other data than the job: 60 of 120" in error_line(DataError, other.result, PATIENCE)
+
+
+def test_another_checksum_is_a_warning(capsys):
+    check_second_rank(record().checksum(), Text)
+    assert not capsys.readouterr().err
+    check_second_rank("another", Text)
+    assert "data of rank 1 on b differ from those of rank 0 on a" in capsys.readouterr().err
+
+
+def test_elastic_learners_compare_checksums_without_waiting_for_each_other(monkeypatch):
+    lines = []
+    monkeypatch.setattr(same_data, "say", lines.append)
+    with Networks(3) as job:
+        networks = [add(job) for _ in range(3)]
+        for network, checksum in zip(networks, ["same", "same", "another"], strict=True):
+            assert not lines
+            assert start(network, checksum, kind=Text).result(PATIENCE) is None
+        until(lambda: len(lines) >= 3)
+    assert len(lines) == 3
+    assert all("learner 2" in line for line in lines)
