@@ -112,6 +112,9 @@ class AfterBackward(Gradients):
         gradients = (p.grad for p in self.algorithm.held_parameters() if p.grad is not None)
         return all(bool(gradient.to_dense().isfinite().all()) for gradient in gradients)
 
+    def compression(self, step: int) -> float:
+        return 1.0  # a script's `compression` applies only to weights
+
     def close(self) -> None:
         self._group.free()
         if self.uneven is not None:
