@@ -28,11 +28,14 @@ class _Shares:
 
 
 class Topology(ABC):
-    """Who averages with whom: a symmetric, doubly stochastic matrix T_t for each step t. Define `name` and `row`.
+    """The base class of topologies, which decide which learners average their weights in each step.
+
+    A topology gives a mixing matrix T_t for each step t. The matrix must be symmetric and doubly stochastic, and may
+    depend only on the seed and the step. To write your own, subclass this class, set `name`, and implement `row`.
 
     Args:
         size: The number of learners, n.
-        seed: The seed of random matrices. It must be the same on all learners.
+        seed: The seed from which random matrices are drawn. It must be the same on all learners.
     """
 
     name: str
@@ -49,11 +52,13 @@ class Topology(ABC):
 
     @abstractmethod
     def row(self, step: int, rank: int) -> dict[int, float]:
-        """Return the nonzero entries T_t[rank, k] by learner k, `rank` included. They add up to 1.
+        """Return one learner's row of the mixing matrix, as a dictionary from each learner k to T_t[rank, k].
+
+        Include the learner's own entry, and leave out zeros. The values must add up to 1.
 
         Args:
-            step: t.
-            rank: the learner whose row it is.
+            step: The step t, counted from 0.
+            rank: The index of the learner, from 0 to n - 1.
         """
 
     @property
@@ -63,11 +68,11 @@ class Topology(ABC):
 
     @property
     def period(self) -> int:
-        """The number of steps after which the matrices repeat; 1 for random ones, which all have one distribution."""
+        """The number of steps after which the matrices repeat. It is 1 if each step draws a random matrix."""
         return 1
 
     def exchange(self, step: int) -> int | None:
-        """Return the number of the exchange that `step` has, from 0; None if nothing is exchanged."""
+        """Return the index of the exchange at `step`, counted from 0, or None if this step has no exchange."""
         return step
 
     def strength(self, step: int) -> float:
@@ -87,7 +92,7 @@ class Topology(ABC):
         return partners[int(drawn * len(partners))]
 
     def matrix(self, step: int) -> np.ndarray:
-        """Return the mixing matrix of `step`, as an array [n, n]."""
+        """Return the mixing matrix of `step`, as an array of shape [n, n]."""
         matrix = np.zeros((self.size, self.size))
         for rank in range(self.size):
             for k, weight in self.row(step, rank).items():
@@ -107,15 +112,16 @@ class Topology(ABC):
         return np.mean([self.matrix(t).T @ self.matrix(t) for t in range(self.period)], axis=0)
 
     def consensus_contraction(self) -> float:
-        """Return the mean factor by which a mixing step shrinks the variance between learners, in the worst case.
+        """Return the fraction of the variance between learners that is expected to remain after one mixing step.
 
-        It is the second largest eigenvalue of E[T'T]: 1/2 - 1/(2(n-1)) for random matchings of even n, and the square
-        of the second eigenvalue (1 + 2 cos(2 pi/n))/3 for a ring.
+        Smaller values mean faster mixing. This is the worst case over all weights: the second largest eigenvalue of
+        E[T'T]. For random matchings of an even number n of learners, it is 1/2 - 1/(2(n-1)). For a ring, it is the
+        square of (1 + 2 cos(2 pi/n))/3.
         """
         return second_eigenvalue(self.expected_gram())
 
     def spectral_gap(self) -> float:
-        """Return 1 - sqrt(consensus_contraction), which is 1 minus the second eigenvalue if T is constant."""
+        """Return `1 - sqrt(consensus_contraction())`. For a constant matrix, that is 1 minus its second eigenvalue."""
         return 1.0 - float(np.sqrt(self.consensus_contraction()))
 
     def permutation(self, step: int) -> list[int]:
@@ -217,18 +223,18 @@ class Exponential(Topology):
 
 
 class Hierarchical(Topology):
-    """All learners of a node average, and nodes average in random pairs, new ones each step.
+    """All learners of a host average, and hosts average in random pairs, new ones each step.
 
-    T_t = P M_t P. P averages inside the nodes. M_t averages pairs of learners of two matched nodes, as many pairs as
-    the smaller node has learners. So T_t is doubly stochastic if nodes differ in size, too: with a and b learners the
-    first node moves by the share min(a, b) / 2a towards the second. A node without a partner keeps its own mean.
+    T_t = P M_t P. P averages inside the hosts. M_t averages pairs of learners of two matched hosts, as many pairs as
+    the smaller host has learners. So T_t is doubly stochastic if hosts differ in size, too: with a and b learners the
+    first host moves by the share min(a, b) / 2a towards the second. A host without a partner keeps its own mean.
 
     If it is `compressed`, T_t applies to one share of the weights, and the others are mixed by P alone.
 
     Args:
         size: The number of learners.
-        seed: The seed of the pairs of nodes.
-        node_of: The number, 0 to N-1, of every learner's node. If it is not given, all are on one.
+        seed: The seed of the pairs of hosts.
+        node_of: The number, 0 to N-1, of every learner's host. If it is not given, all are on one.
     """
 
     name = "hierarchical"
@@ -239,7 +245,7 @@ class Hierarchical(Topology):
         super().__init__(size, seed)
         self.node_of = tuple(node_of) or (0,) * size
         if len(self.node_of) != size or set(self.node_of) != set(range(max(self.node_of) + 1)):
-            raise ValueError(f"nodes {self.node_of} are not 0 to N-1 for each of {size} learners")
+            raise ValueError(f"hosts {self.node_of} are not 0 to N-1 for each of {size} learners")
         self.nodes = Matching(max(self.node_of) + 1, seed)
 
     def compressed(self, ratio: float) -> Hierarchical:
@@ -398,7 +404,7 @@ TOPOLOGIES: dict[str, type[Topology]] = {
 def create(name: str, size: int, seed: int = 0, node_of: Sequence[int] = ()) -> Topology:
     """Make the topology called `name`, such as "matching".
 
-    Raises ValueError, with all names, if there is none.
+    Raises ValueError, which lists the known names, if there is no such topology.
 
     Args:
         node_of: Every learner's node, for `hierarchical`.

@@ -137,7 +137,7 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     use_threads(learners)
     if args.pretend_nodes:
         learners = describe(MPIGroup(learners.world, MPI.COMM_SELF.Dup()))
-        report.add(Finding("warn", "nodes", "each learner is treated as a node, because of --pretend-nodes"))
+        report.add(Finding("warn", "hosts", "each rank is treated as a host, because of --pretend-nodes"))
     osc = os.environ.get("OMPI_MCA_osc")  # noqa: SIM112
     about_library = library, learners.nodes, level == "multiple", osc, has_rdma
     report.add(findings.judge_library(*about_library), findings.judge_threads(level, learners.nodes))
@@ -180,12 +180,12 @@ def main() -> int:
         Report(environment_rank() == 0).add(Finding("FAIL", "MPI library", reason))
         return 1
     except MachineError as error:
-        Report(environment_rank() == 0).add(Finding("FAIL", "learners", str(error)))
+        Report(environment_rank() == 0).add(Finding("FAIL", "ranks", str(error)))
         return 1
     report = Report(learners.rank == 0)
     examine(learners, args, report)
     if report.failed & {"window", "message", "exchange", "compression", "two ranks"} and learners.rank == 0:
-        abort("after a failed check the learners may not exit cleanly")
+        abort("after a failed check the ranks may not exit cleanly")
     return 1 if report.failed else 0
 
 

@@ -63,7 +63,7 @@ def _judge_route(exchange: gossip.Exchange) -> Finding:
     """Report an exchange whose result was right, with a warning if there is a faster route."""
     verdict = f"by {_way(exchange)}: {STEPS} steps equal eq. 2"
     if _is_staged(exchange):
-        return Finding("warn", "exchange", f"{verdict}; NCCL needs torchrun, and a GPU for each learner")
+        return Finding("warn", "exchange", f"{verdict}; NCCL needs torchrun, and a GPU for each rank")
     if isinstance(exchange, gossip.HostMemoryExchange) and exchange.window.problem:
         return Finding("warn", "exchange", f"{verdict}; {exchange.window.problem}")
     return Finding("ok", "exchange", verdict)

@@ -62,10 +62,10 @@ def judge_launch(everyone: Sequence[Facts]) -> Finding:
     n = len(everyone)
     hosts = Counter(f.host for f in everyone)
     nodes = len({f.node for f in everyone})
-    detail = f"{n} on {len(hosts)} host{'s' * (len(hosts) > 1)} ({places(hosts)}), {nodes} node{'s' * (nodes > 1)}"
+    detail = f"{n} on {len(hosts)} host{'s' * (len(hosts) > 1)} ({places(hosts)})"
     if nodes > len(hosts):
-        return Finding("warn", "learners", detail + ": some on one host do not share memory (containers?)")
-    return Finding("ok", "learners", detail)
+        return Finding("warn", "ranks", detail + ": some on one host do not share memory (containers?)")
+    return Finding("ok", "ranks", detail)
 
 
 def judge_cores(everyone: Sequence[Facts]) -> Finding:
@@ -75,12 +75,12 @@ def judge_cores(everyone: Sequence[Facts]) -> Finding:
         cpus = cpus_of(host, everyone)
         machine = next(f.machine_cores for f in everyone if f.host == host)
         if cpus < learners:
-            problems.append(f"{host} is over-subscribed, {learners} learners on {cpus:.3g} cores: correct, but slow")
+            problems.append(f"{host} is over-subscribed, {learners} ranks on {cpus:.3g} cores: correct, but slow")
         if cpus < cores:
             problems.append(f"{host}: a CPU quota gives {cpus:.3g} cores' time on {cores} (docker: --cpus)")
         if cores < machine:
             problems.append(f"{host}: bound to {cores} of {machine} cores (if all are yours: --bind-to none)")
-    detail = f"{cores_a_learner(everyone):.3g} per learner"
+    detail = f"{cores_a_learner(everyone):.3g} per rank"
     return Finding("warn" if problems else "ok", "cores", "; ".join([detail, *problems]))
 
 
@@ -104,7 +104,7 @@ def judge_gpus(everyone: Sequence[Facts]) -> Finding:
     learners = Counter(f.host for f in everyone)
     gpus = {host: len(frozenset.union(*(f.gpus for f in everyone if f.host == host))) for host in learners}
     short = sorted(host for host in learners if gpus[host] < learners[host])
-    detail = f"{min(gpus.values())} per host" + "; fewer than learners on " * bool(short) + ", ".join(short)
+    detail = f"{min(gpus.values())} per host" + "; fewer than ranks on " * bool(short) + ", ".join(short)
     return Finding("warn" if short else "ok", "GPUs", detail)
 
 

@@ -62,21 +62,21 @@ def attempt(
     try:
         results = work()  # mpi4py raises errors that MPI returns; an abort by MPI cannot be caught
     except Exception as error:
-        problem = f"learner {learners.rank}: {type(error).__name__}: {error}"
+        problem = f"rank {learners.rank}: {type(error).__name__}: {error}"
     try:  # if others hang in `work`, the timer prints the problem
         problems = list(filter(None, learners.gather(problem)))
     except CallError:  # others have made another call in `work`, and waited there for this learner
         abort(f"{title}: {problem}")
     timer.cancel()
     if problems:
-        return [Finding(level, title, f"{problems[0]} ({len(problems)} of {learners.size} learners)")]
+        return [Finding(level, title, f"{problems[0]} ({len(problems)} of {learners.size} ranks)")]
     return results
 
 
 def check_window(learners: Learners) -> list[Finding]:
     start = time.perf_counter()
     Window(learners, lambda _: [1024], torch.float32).free(learners)
-    return [Finding("ok", "window", f"node-shared memory, in {1e3 * (time.perf_counter() - start):.1f} ms")]
+    return [Finding("ok", "window", f"shared memory, in {1e3 * (time.perf_counter() - start):.1f} ms")]
 
 
 def check_memory(learners: Learners, model: int, is_explicit: bool) -> Finding:
@@ -84,9 +84,9 @@ def check_memory(learners: Learners, model: int, is_explicit: bool) -> Finding:
     is_fatal = is_explicit and 2 * model * learners.local_size > free_space("")[0]  # messages need memory too
     is_fatal, problem = max(learners.gather((is_fatal, lack_of_space(learners, 2 * model))))
     if not problem:
-        return Finding("ok", "shared memory", f"has room for 2 copies of {findings.human(model)} per learner")
+        return Finding("ok", "shared memory", f"has room for 2 copies of {findings.human(model)} per rank")
     consequence = "" if is_fatal else "; slower messages would be used"
-    return Finding("FAIL" if is_fatal else "warn", "shared memory", f"the learners {problem}{consequence}")
+    return Finding("FAIL" if is_fatal else "warn", "shared memory", f"the ranks {problem}{consequence}")
 
 
 def check_message(learners: Learners, seconds: float) -> list[Finding]:

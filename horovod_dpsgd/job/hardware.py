@@ -40,7 +40,7 @@ def limit_threads(learners: Learners) -> None:
         torch.set_num_threads(share)
     elif threads >= 2 * share and learners.local_rank == 0:
         log.warning(
-            "each learner on %s computes with %d threads, but its share of the CPUs is %d: OMP_NUM_THREADS=%d may be "
+            "each rank on %s computes with %d threads, but its share of the CPUs is %d: OMP_NUM_THREADS=%d may be "
             "much faster",
             learners.hosts[learners.rank],
             threads,

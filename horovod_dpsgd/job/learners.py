@@ -1,4 +1,4 @@
-"""Provide the collective calls of a job's learners, and their waiting for each other."""
+"""Provide the collective calls of a job's ranks, and let them wait for each other."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from horovod_dpsgd.job.groups import Done, Group, Mailbox
 from horovod_dpsgd.job.groups.group import packed, unpacked
 from horovod_dpsgd.job.placement import Placement, are_hosts_equal
 from horovod_dpsgd.job.waiting import CallError, PeerLost, wait_until
-from horovod_dpsgd.job.whereabouts import Whereabouts, in_calls
+from horovod_dpsgd.job.whereabouts import Whereabouts
 from horovod_dpsgd.pytorch import timeline
 
 if TYPE_CHECKING:
@@ -36,13 +36,16 @@ _subgroups: dict[tuple[Group, str], Learners] = {}  # by the whole group and a n
 
 @dataclass(frozen=True)
 class Learners(Placement):
-    """The ranks of one job, as seen by one of them. Each is a learner, unless several ranks form one.
+    """The ranks of a job, as `init()` returns them, with collective calls for metrics and other small values.
+
+    Despite the class's name, `rank`, `size` and the collective calls count ranks (processes). The two are the same
+    unless `ranks_per_learner` or `mesh` groups several ranks into one learner.
 
     Attributes:
         group: Their connection. Its messages cannot be confused with Horovod's or the user's.
-        whereabouts: Tells the others which call this learner waits in, for stall messages.
-        stall_timeout: Seconds after which waiting for another learner raises StallError (0: never).
-        while_waiting: Called repeatedly while this learner waits for others for longer than SHORT_WAIT.
+        whereabouts: Tells the others which call this rank waits in, for stall messages.
+        stall_timeout: Seconds after which waiting for another rank raises StallError (0: never).
+        while_waiting: Called repeatedly while this rank waits for others for longer than SHORT_WAIT.
     """
 
     group: Group
@@ -52,30 +55,31 @@ class Learners(Placement):
 
     @property
     def world(self) -> MPI.Intracomm:
-        """MPI's communicator of all learners, for what only MPI can do. Raises MachineError where MPI is not used."""
+        """MPI's communicator of all ranks, for what only MPI can do. Raises MachineError where MPI is not used."""
         self.check_mpi("this")
         return cast("MPIGroup", self.group).world
 
     @property
     def node(self) -> MPI.Intracomm:
-        """MPI's communicator of the learners that share memory with this one. Raises MachineError like `world`."""
+        """MPI's communicator of the ranks that share memory with this one. Raises MachineError like `world`."""
         self.check_mpi("this")
         return cast("MPIGroup", self.group).local
 
     def check_mpi(self, what: str) -> None:
-        """Raise MachineError, which says that `what` needs MPI, if another library connects the learners."""
+        """Raise MachineError, which says that `what` needs MPI, if another library connects the ranks."""
         if not self.group.uses_mpi:
-            raise MachineError(f"{what} needs MPI, and these learners are connected by {self.group.name}: use mpirun")
+            raise MachineError(f"{what} needs MPI, and these ranks are connected by {self.group.name}: use mpirun")
 
     @property
     def fixed_group(self) -> Learners:
-        """The ranks that cannot leave, for calls that need an answer from each. If elastic: this learner's."""
+        """The ranks that cannot leave, for calls that need an answer from each. If elastic: this rank's."""
         return self
 
     def among(self, ranks: Sequence[int]) -> Learners:
         """Return this rank and some others as a group, in this order. Collective: each names its own group."""
         group = describe(self.group.among(ranks), self.stall_timeout)
         group.whereabouts.of_job = self.whereabouts
+        group.whereabouts.job_ranks = [self.whereabouts.job_ranks[rank] for rank in ranks]
         return group
 
     def on_node(self) -> Learners:
@@ -120,16 +124,16 @@ class Learners(Placement):
         return self.group.mailbox()
 
     def without_timeout(self) -> Learners:
-        """Return the same learners without a stall timeout, for work of any duration, such as reading files.
+        """Return the same ranks without a stall timeout, for work of any duration, such as reading files.
 
-        A learner that fails still ends the job.
+        A rank that fails still ends the job.
         """
         return replace(self, stall_timeout=0)
 
     # Waiting for others
 
     def inside(self, call: str) -> AbstractContextManager[None]:
-        """Inside the block, stall messages say that this learner is in `call`, for instance "step()".
+        """Inside the block, stall messages say that this rank is in `call`, for instance "step()".
 
         Of nested blocks the outermost counts.
         """
@@ -137,10 +141,10 @@ class Learners(Placement):
 
     @timeline.section("waiting_for_partners")
     def wait_for(self, done: Callable[[], bool], describe: Callable[[], str]) -> None:
-        """Poll `done`, without spinning, until other learners make it true. It is not called again after that.
+        """Poll `done`, without spinning, until other ranks make it true. It is not called again after that.
 
-        After 10 s, 20 s, 40 s, ... a warning says which call each learner is in, followed by `describe()`: one line
-        that names the learner waited for. Raises StallError with the same text after `stall_timeout` seconds.
+        After 10 s, 20 s, 40 s, ... a warning says which call each rank is in, followed by `describe()`: one line
+        that names the rank waited for. Raises StallError with the same text after `stall_timeout` seconds.
         """
         while_waiting = self.while_waiting
         start = time.perf_counter()
@@ -161,17 +165,18 @@ class Learners(Placement):
             raise
 
     def wait_until(self, done: Callable[[], bool], what: str) -> None:
-        """Poll `done` until all learners have done their part in `what`, an operation that stall messages name."""
+        """Poll `done` until all ranks have done their part in `what`, an operation that stall messages name."""
+        rank = self.whereabouts.job_ranks[self.whereabouts.rank]
         with self.inside(what):
-            self.wait_for(done, lambda: f"learner {self.rank} waits in {what} for the others")
+            self.wait_for(done, lambda: f"rank {rank} waits in {what} for the others")
 
-    # Collective calls: every learner must make them, in the same order. Each begins with `_begin_collective`
+    # Collective calls: every rank must make them, in the same order. Each begins with `_begin_collective`
 
     def _begin_collective(self, what: str, number: int = 0) -> int:
-        """Return when all learners are in the same call, with the largest `number` that one of them has given.
+        """Return when all ranks are in the same call, with the largest `number` that one of them has given.
 
         The backends match collective operations by their order only: they would add up the weights of one
-        learner and the loss of another. Raises CallError on all learners if their calls differ.
+        rank and the loss of another. Raises CallError on all ranks if their calls differ.
         """
         call = self.whereabouts.call_or(what)
         checksum = zlib.crc32(f"{SAME_CALL.get(call, call)}: {what}".encode())
@@ -184,23 +189,25 @@ class Learners(Placement):
         return int(number)
 
     def _describe_mismatch(self, call: str, what: str) -> str:
-        """Describe the different calls that learners are in. All of them get here, so they can gather the calls."""
+        """Describe the different calls that ranks are in. All of them get here, so they can gather the calls."""
         own = packed((call, what, self.whereabouts.record()))
         calls, whats, records = zip(*self.group.gather(own, lambda done: self.wait_until(done, what)), strict=True)
-        places = calls if len(set(calls)) > 1 else [f"{call}, for {what}" for what in whats]
-        line = f"{in_calls(dict(enumerate(places)))}: all learners must make the same calls, in the same order"
+        places = dict(enumerate(calls))
+        if len(set(calls)) == 1:  # the same call, with different arguments
+            places = {rank: f"{call}, for {what}" for rank, what in enumerate(whats)}
+        line = f"{self.whereabouts.describe_calls(places)}: all ranks must make the same calls, in the same order"
         return self.whereabouts.with_skips(line, records)
 
     def barrier(self, what: str = "a barrier") -> None:
-        """Wait until all learners have called this.
+        """Wait until all ranks have reached this call.
 
         Args:
-            what: The name of the call in stall messages. It must be the same on all learners.
+            what: The name of the call in stall messages. It must be the same on all ranks.
         """
         self._begin_collective(what)
 
     def sum(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return the sum of `tensor` over all learners, as a new tensor of the same shape, dtype and device."""
+        """Return the sum of `tensor` over all ranks, as a new tensor of the same shape, dtype and device."""
         too_short = tensor.dtype in (torch.float16, torch.bfloat16)  # MPI cannot add them
         result = tensor.detach().to("cpu", torch.float32 if too_short else tensor.dtype, copy=True).contiguous()
         if self.size > 1:
@@ -211,7 +218,7 @@ class Learners(Placement):
         return result.to(tensor)
 
     def mean(self, tensor: torch.Tensor) -> torch.Tensor:
-        """Return the mean of `tensor` over all learners, like `sum`. The mean of integers is float64."""
+        """Return the mean of `tensor` over all ranks, as a new tensor. The mean of an integer tensor is float64."""
         with self.inside("mean()"):
             if not tensor.is_floating_point():
                 return self.sum(tensor.double()).div_(self.size)
@@ -221,7 +228,7 @@ class Learners(Placement):
     def flat_mean(
         self, tensors: Sequence[torch.Tensor], dtype: torch.dtype, is_coded: coded_mean.Coding = False
     ) -> torch.Tensor:
-        """Return the mean over learners of all elements of a model's `tensors`, as one vector in host memory.
+        """Return the mean over ranks of all elements of a model's `tensors`, as one vector in host memory.
 
         Args:
             dtype: The type in which sums are computed.
@@ -249,7 +256,7 @@ class Learners(Placement):
         return coded_mean.CodedMean(self.rank, range(self.size), range(self.size), self._all_to_all)
 
     def _all_to_all(self, payloads: dict[int, torch.Tensor]) -> dict[int, torch.Tensor]:
-        """Send bytes to each other learner, and return theirs. The backends need rows of equal length."""
+        """Send bytes to each other rank, and return theirs. The backends need rows of equal length."""
         what = "a mean"
         longest = self._begin_collective(what, max(map(len, payloads.values())))
         sent, received = torch.zeros(2, self.size, longest // 8 + 2, dtype=torch.int64, device="cpu")
@@ -260,16 +267,16 @@ class Learners(Placement):
         return {rank: received[rank].view(torch.uint8)[: int(received[rank, -1])] for rank in payloads}
 
     def mean_of(self, number: float) -> float:
-        """Return the mean of `number`, such as a loss, over all learners."""
+        """Return the mean of `number`, such as a loss, over all ranks."""
         with self.inside("mean_of()"):
             return float(self.mean(torch.tensor([number], dtype=torch.float64, device="cpu")))
 
     def gather(self, thing: Any, what: str = "a gathering") -> list[Any]:
-        """Return a list of every learner's `thing`, by rank.
+        """Return a list with the `thing` of every rank, in rank order.
 
         Args:
             thing: Any small picklable object.
-            what: The name of the call in stall messages. It must be the same on all learners.
+            what: The name of the call in stall messages. It must be the same on all ranks.
         """
         data = packed(thing)
         longest = self._begin_collective(what, len(data))
@@ -285,11 +292,11 @@ class Learners(Placement):
         return {rank: (row[1:] / row[0]).tolist() for rank, row in enumerate(self.mean(table)) if row[0]}
 
     def gather_on_node(self, thing: Any) -> list[Any]:
-        """Return the `thing` of every learner of this one's node, by rank. Collective, for all learners."""
+        """Return the `thing` of every rank on this host, in rank order. Collective, for all ranks."""
         return [value for rank, value in enumerate(self.gather(thing)) if self.shares_memory_with(rank)]
 
     def all_or_none(self, work: Callable[[], Result], what: str) -> Result:
-        """Return this learner's result of `work`. If `work` raises a UserError on any learner, raise it on all."""
+        """Return this rank's result of `work`. If `work` raises a UserError on any rank, raise it on all."""
         outcome = _attempt(work)
         for error in self.gather(outcome if isinstance(outcome, UserError) else None, what):
             if error is not None:
@@ -297,14 +304,14 @@ class Learners(Placement):
         return cast(Result, outcome)
 
     def by_first(self, work: Callable[[], Result]) -> Result:
-        """Call `work` on rank 0; return its result, or raise its UserError, on every learner."""
+        """Call `work` on rank 0; return its result, or raise its UserError, on every rank."""
         outcome = self.broadcast(_attempt(work) if self.rank == 0 else None)
         if isinstance(outcome, UserError):
             raise outcome
         return cast(Result, outcome)
 
     def broadcast(self, thing: Any, root: int = 0) -> Any:
-        """On every learner, return the `thing` of rank `root`: any small picklable object."""
+        """Send `thing`, a small picklable object, from rank `root` to all ranks, and return it on each of them."""
         what = "a broadcast"
         data = packed(thing if self.rank == root else None)
         message = torch.zeros(self._begin_collective(what, len(data)), dtype=torch.int64, device="cpu")
@@ -313,7 +320,7 @@ class Learners(Placement):
         return unpacked(message)
 
     def broadcast_(self, tensor: torch.Tensor, root: int = 0) -> None:
-        """Overwrite `tensor` with the root's values, on every learner."""
+        """Overwrite `tensor` with the root's values, on every rank."""
         host = tensor.detach().to("cpu", copy=True).contiguous()  # a tensor shared with NumPy cannot be resized
         what = f"a broadcast of {_described(host)}"
         with self.inside("broadcast_()"):
@@ -326,7 +333,7 @@ def describe(group: Group, stall_timeout: float = STALL_TIMEOUT) -> Learners:
     """Return the learners of a group. Collective."""
 
     def wait(done: Done) -> None:
-        wait_until(done, lambda: f"learner {group.rank} waits for the others to start", 0)
+        wait_until(done, lambda: f"rank {group.rank} waits for the others to start", 0)
 
     nodes, hosts = zip(*group.gather(packed((group.node, group.host)), wait), strict=True)
     number = {node: index for index, node in enumerate(dict.fromkeys(nodes))}

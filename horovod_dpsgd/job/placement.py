@@ -1,4 +1,7 @@
-"""The ranks, nodes and hosts of a job's learners. Nothing here communicates."""
+"""Describe which host each rank of a job is on. Nothing here communicates.
+
+A "node" in the code is a set of ranks that can share memory. That is a host, unless containers divide it.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -7,11 +10,11 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Placement:
-    """The learners of one job, as seen by one of them.
+    """The ranks of one job, as seen by one of them.
 
     Attributes:
-        node_of: The node of each learner, by rank. Learners of one node can read each other's memory in place.
-        hosts: The host name of each learner, by rank.
+        node_of: The node of each rank. Ranks of one node can read each other's memory in place.
+        hosts: The host name of each rank.
     """
 
     _rank: int
@@ -40,27 +43,27 @@ class Placement:
 
     @property
     def local_ranks(self) -> list[int]:
-        """The ranks of this node's learners."""
+        """The ranks on this node."""
         return [rank for rank in range(self.size) if self.shares_memory_with(rank)]
 
     def shares_memory_with(self, rank: int) -> bool:
         return self.node_of[rank] == self.node_of[self.rank]
 
     def local_rank_of(self, rank: int) -> int:
-        """Return the rank of a learner among those of its node."""
+        """Return the index of a rank among those of its node."""
         return self.node_of[:rank].count(self.node_of[rank])
 
     def on_other_nodes(self, ranks: Iterable[int]) -> list[int]:
-        """Return those of `ranks` that are on other nodes than this learner."""
+        """Return those of `ranks` that are on other nodes than this rank."""
         return [k for k in ranks if not self.shares_memory_with(k)]
 
     def ring_all_reduce_bytes(self, nbytes: int, between_nodes: bool = False) -> int:
-        """Return what a learner sends in a ring all-reduce of `nbytes`: 2 (n-1)/n of them, all to the next learner.
+        """Return what a rank sends in a ring all-reduce of `nbytes`: 2 (n-1)/n of them, all to the next rank.
 
         MPI may use another algorithm.
 
         Args:
-            between_nodes: Return 0 if the next learner is on the same node.
+            between_nodes: Return 0 if the next rank is on the same node.
         """
         if between_nodes and self.shares_memory_with((self.rank + 1) % self.size):
             return 0

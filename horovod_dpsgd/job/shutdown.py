@@ -30,7 +30,7 @@ def install_handlers(group: Group) -> None:
 
 
 def abort(reason: str) -> NoReturn:
-    """Print one line that names this learner, then end the whole job, on all hosts, with exit status 1.
+    """Print one line that names this rank, then end the whole job, on all hosts, with exit status 1.
 
     In an elastic job, which installs no handlers here, it ends only this learner.
     """
@@ -42,10 +42,10 @@ def abort(reason: str) -> NoReturn:
 
 
 def refuse(learners: Learners, reason: object) -> NoReturn:
-    """End all learners with status 2; learner 0 prints the reason in one line. Collective: all must have found it."""
+    """End all ranks with status 2; rank 0 prints the reason in one line. Collective: all must have found it."""
     if learners.rank == 0:
         complain(reason)
-    learners.barrier("the end")  # the launcher kills learner 0 when another exits, maybe before the line is printed
+    learners.barrier("the end")  # the launcher kills rank 0 when another exits, maybe before the line is printed
     sys.exit(BAD_INPUT)
 
 
@@ -63,7 +63,7 @@ def _end_job_if_failed() -> None:
 
 
 def _announce(reason: str) -> str:
-    line = f"learner {_groups[os.getpid()].rank} ends the job: {reason}"
+    line = f"rank {_groups[os.getpid()].rank} ends the job: {reason}"
     print(f"horovod_dpsgd: {line}", file=sys.stderr)
     return line
 

@@ -1,6 +1,6 @@
-"""Tell other learners where a learner is in its script, so that messages can say why a job cannot go on.
+"""Tell the other ranks where this one is in its script, so that messages can say why a job cannot go on.
 
-Learners that wait for some seconds send small messages, also between nodes, and the others answer. Shorter waits cost
+Ranks that wait for some seconds send small messages, also between hosts, and the others answer. Shorter waits cost
 nothing.
 """
 
@@ -19,7 +19,7 @@ from horovod_dpsgd.job.waiting import UNEQUAL, CallError, log, wait_until
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
 LISTEN_EVERY = 1.0  # seconds between polls for messages while not waiting
 CHECK_EVERY = 0.1  # seconds between two searches for a deadlock, in a long wait
-BUSY_NOTICE_EVERY = 60.0  # seconds, at most, between two messages of a learner that is busy
+BUSY_NOTICE_EVERY = 60.0  # seconds, at most, between two messages of a rank that is busy
 NAMED_SKIPS = 3  # ranks whose skips a message names
 HOW_TO_SKIP = (
     "Call optimizer.step() on every rank, for every batch. To leave out an update, precede it with "
@@ -60,7 +60,7 @@ class Script(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The call in which a learner has long been waiting, or "", and how many collective calls and steps it began."""
+    """The call in which a rank has long been waiting, or "", and how many collective calls and steps it began."""
 
     script: Script
     call: str
@@ -69,15 +69,16 @@ class Record(NamedTuple):
 
 
 class Whereabouts:
-    """Where the learners are, as far as this one knows.
+    """Where the ranks are, as far as this one knows.
 
     Args:
-        mailbox: A mailbox of this learner that nothing else uses.
-        hosts: The hosts of all learners, by rank.
+        mailbox: A mailbox of this rank that nothing else uses.
+        hosts: The host of each rank.
 
     Attributes:
-        collectives, steps: The collective calls, and the steps of a script's optimizers, that this learner has begun.
-        of_job: The whereabouts of all processes, where these learners are only some of them.
+        collectives, steps: The collective calls, and the steps of a script's optimizers, that this rank has begun.
+        of_job: The whereabouts of all processes, where these ranks are only some of them.
+        job_ranks: The number that each of these ranks has in the whole job, by which messages name it.
         inspect_script: Returns what is known about the script. Any thread may call it.
         stall_hint: Returns a sentence on where else the script may be waiting, or None.
         noted_skip: This process's last skip. It, `inspect_script` and `stall_hint` are used only on `of_job`.
@@ -87,16 +88,17 @@ class Whereabouts:
         self.rank = rank
         self.collectives = self.steps = 0
         self.of_job = self
+        self.job_ranks: Sequence[int] = range(len(hosts))
         self.inspect_script: Callable[[], Script] = Script
         self.stall_hint: Callable[[], str | None] = lambda: None
         self.noted_skip: Skip | None = None
         self._mailbox = mailbox
         self._hosts = hosts
         self._lock = threading.RLock()  # for the mailbox
-        # The last message of a busy learner
+        # The last message of a busy rank
         self._busy_at = 0.0
         self._busy_notice = ""
-        self._calls: list[str] = []  # the calls that this learner is in, the outermost first
+        self._calls: list[str] = []  # the calls that this rank is in, the outermost first
         self._waits_in = ""
         self._told: Record | None = None
         self._records: dict[int, Record] = {}  # of the others, by rank. It is replaced, so reading needs no lock
@@ -104,7 +106,7 @@ class Whereabouts:
         self._is_starting = self._has_reported_start = False
 
     def inside(self, call: str) -> Whereabouts:
-        """In `with inside(call):` this learner counts as being in `call`, unless it is in another one already."""
+        """In `with inside(call):` this rank counts as being in `call`, unless it is in another one already."""
         self._calls.append(call)
         return self  # a generator's context manager would take several times as long, in every step
 
@@ -125,13 +127,13 @@ class Whereabouts:
 
     @contextmanager
     def busy(self, block: str, stall_timeout: float) -> Iterator[None]:
-        """Inside the block the others wait for this learner without a limit, as long as its process lives."""
+        """Inside the block the others wait for this rank without a limit, as long as its process lives."""
         job = self.of_job
         has_left = threading.Event()
 
         def send_notices() -> None:
             while not has_left.wait(min(BUSY_NOTICE_EVERY, stall_timeout / 4 or BUSY_NOTICE_EVERY)):
-                job._tell(f"learner {job.rank} is inside {block}")
+                job._tell(f"rank {job.rank} is inside {block}")
 
         thread = threading.Thread(target=send_notices, name="horovod_dpsgd-busy", daemon=True)
         thread.start()
@@ -142,10 +144,10 @@ class Whereabouts:
             thread.join()
 
     def wait_for(self, done: Callable[[], bool], describe: Callable[[], str], stall_timeout: float) -> None:
-        """Wait like `waiting.wait_until`. Messages also say which call each learner is in; only one learner warns."""
+        """Wait like `waiting.wait_until`. Messages also say which call each rank is in; only one rank warns."""
         if done():  # the usual case, in every step
             if time.perf_counter() >= self._next_listening:
-                self._listen()  # or messages would pile up at a learner that never waits
+                self._listen()  # or messages would pile up at a rank that never waits
             return
         job = self.of_job
         start = time.perf_counter()
@@ -183,23 +185,23 @@ class Whereabouts:
                 self._tell_record()
 
     def _check_order(self) -> None:
-        """Raise CallError if another learner makes its calls in another order, so that each waits for the other."""
+        """Raise CallError if another rank makes its calls in another order, so that each waits for the other."""
         own = self.record()
         self._next_check = time.perf_counter() + CHECK_EVERY
         for rank, other in self._records.items():
             lacks_collective = other.collectives < own.collectives
             if lacks_collective and other.call and other.steps > own.steps:
-                where = in_calls({rank: other.call})
-                raise CallError(f"every learner has to enter {own.call} after the same step; {where}. {UNEQUAL}")
+                where = self.describe_calls({rank: other.call})
+                raise CallError(f"every rank has to enter {own.call} after the same step; {where}. {UNEQUAL}")
             lacks_step = own.call == "step()" and other.steps + other.script.spare_steps < own.steps
             is_blocked = other.script.collectives > own.script.collectives and (lacks_collective or lacks_step)
             # The script's call may be asynchronous, so without a skip the timeout decides
             if is_blocked and any(skip.is_seen for skip in self._skips()):
-                calls = in_calls({self.rank: own.call, rank: "a collective call of torch.distributed"})
+                calls = self.describe_calls({self.rank: own.call, rank: "a collective call of torch.distributed"})
                 raise CallError(f"{calls}, and each waits for the other")
 
     def answer_peers(self) -> None:
-        """Answer the learners that wait. A thread calls it, because the script may be blocked outside this library."""
+        """Answer the ranks that wait. A thread calls it, because the script may be blocked outside this library."""
         if time.perf_counter() >= self._next_listening:
             self._listen()
         if self._waiting() or (self._told and self._told.script.left_out):  # which may have been taken since
@@ -214,7 +216,7 @@ class Whereabouts:
         """Add to a problem's description which ranks have skipped a step, if any.
 
         Args:
-            records: Records that are newer than those which the learners have told.
+            records: Records that are newer than those which the ranks have told.
         """
         self._mailbox.refresh()
         self._listen_in_job()
@@ -233,25 +235,31 @@ class Whereabouts:
         return sorted({skip.rank: skip for skip in sorted(filter(None, skips))}.values(), reverse=True)
 
     def describe(self) -> str:
-        """Return for instance "learner 0 is in averaged(), learners 1 and 2 in step(); elsewhere: learner 3 on host2".
+        """Return for instance "rank 0 is in averaged(), ranks 1 and 2 in step(); elsewhere: rank 3 on host2".
 
-        A learner elsewhere computes, or runs the script's own code.
+        A rank elsewhere computes, or runs the script's own code.
         """
         calls = self._waiting() | {self.rank: self._call}
-        not_waiting = {rank: host for rank, host in enumerate(self._hosts) if rank not in calls}
-        elsewhere = [f"{names} on {host}" for names, host in _grouped(not_waiting)]
-        return in_calls(calls) + (f"; elsewhere: {', '.join(elsewhere)}" if elsewhere else "")
+        line = self.describe_calls(calls)
+        not_waiting = {self.job_ranks[rank]: host for rank, host in enumerate(self._hosts) if rank not in calls}
+        if not_waiting:
+            line += "; elsewhere: " + ", ".join(f"{names} on {host}" for names, host in _grouped(not_waiting))
+        return line
+
+    def describe_calls(self, calls: dict[int, str]) -> str:
+        """Like `in_calls`, for ranks of this group."""
+        return in_calls({self.job_ranks[rank]: call for rank, call in calls.items()})
 
     @property
     def _call(self) -> str:
         return self.call_or(self.of_job.call_or("a call of horovod_dpsgd"))
 
     def call_or(self, other: str) -> str:
-        """Return the call that this learner is in; `other` if it is in none."""
+        """Return the call that this rank is in; `other` if it is in none."""
         return self._calls[0] if self._calls else other
 
     def _warn(self, line: str) -> None:
-        """Log a warning, unless a learner with a lower rank waits too: its warning is enough."""
+        """Log a warning, unless a lower rank waits too: its warning is enough."""
         waiting = {self.rank, *self._waiting()}
         if self.of_job._is_starting:
             if self.of_job._has_reported_start:
@@ -278,7 +286,7 @@ class Whereabouts:
                 self._tell(record)
 
     def _tell(self, news: Record | str) -> None:
-        """news: a string says why this learner is busy."""
+        """news: a string says why this rank is busy."""
         with self._lock:
             self._mailbox.announce(news, (other for other in range(len(self._hosts)) if other != self.rank))
 
@@ -298,18 +306,18 @@ class Whereabouts:
 
 
 def in_calls(calls: dict[int, str]) -> str:
-    """Return "learner 0 is in averaged(), learners 1 and 2 in step()".
+    """Return "rank 0 is in averaged(), ranks 1 and 2 in step()".
 
     Args:
-        calls: The call that each learner is in, by rank.
+        calls: The call that each rank is in.
     """
     (first, call), *others = _grouped(calls)
-    parts = [f"{first} {'are' if first.startswith('learners') else 'is'} in {call}"]
+    parts = [f"{first} {'are' if first.startswith('ranks') else 'is'} in {call}"]
     return ", ".join(parts + [f"{names} in {call}" for names, call in others])
 
 
 def _grouped(places: dict[int, str]) -> list[tuple[str, str]]:
-    """Group ranks by place: return [("learners 0, 2 to 5 and 9", place), ("learner 1", another place), ...]."""
+    """Group ranks by place: return [("ranks 0, 2 to 5 and 9", place), ("rank 1", another place), ...]."""
     ranks: dict[str, list[int]] = {}
     for rank in sorted(places):
         ranks.setdefault(places[rank], []).append(rank)
@@ -322,4 +330,7 @@ def _name(ranks: list[int]) -> str:
         run = [rank for _, rank in consecutive]
         parts += [f"{run[0]} to {run[-1]}"] if len(run) > 2 else map(str, run)
     *before, last = parts
-    return f"learner{'s' if len(ranks) > 1 else ''} " + (f"{', '.join(before)} and {last}" if before else last)
+    noun = "ranks" if len(ranks) > 1 else "rank"
+    if before:
+        return f"{noun} {', '.join(before)} and {last}"
+    return f"{noun} {last}"

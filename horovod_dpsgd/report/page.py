@@ -344,7 +344,7 @@ def _recorded(run: Run) -> dict[str, str | None]:
     versions = run.result.get("versions") or {}
     return {
         "machine": run.result.get("machine"),
-        "hosts (learners on each)": ", ".join(f"{host} ({number})" for host, number in hosts.items()),
+        "hosts (ranks on each)": ", ".join(f"{host} ({number})" for host, number in hosts.items()),
         "device": run.result.get("device") or run.result["config"].get("device", "cpu"),
         "gradient all-reduce": run.result.get("gradient_backend"),
         "code (git)": run.result.get("git"),

@@ -108,18 +108,18 @@ def on(host: str, cores: set[int], node: int = 0, gpus: str = "", machine_cores:
 
 def test_learners_are_counted_by_host_and_node() -> None:
     found = findings.judge_launch([on("a", {0}), on("a", {1}), on("b", {0}, node=1)])
-    assert (found.level, found.detail) == ("ok", "3 on 2 hosts (a:2,b:1), 2 nodes")
+    assert (found.level, found.detail) == ("ok", "3 on 2 hosts (a:2,b:1)")
     assert findings.judge_launch([on("a", {0}), on("a", {1}, node=1)]).level == "warn"
 
 
 @pytest.mark.parametrize(
     ("everyone", "level", "words"),
     [
-        ([on("a", {0, 1, 2, 3})] * 2, "ok", "2 per learner"),
-        ([on("a", {0, 1}), on("a", {2, 3})], "ok", "2 per learner"),
+        ([on("a", {0, 1, 2, 3})] * 2, "ok", "2 per rank"),
+        ([on("a", {0, 1}), on("a", {2, 3})], "ok", "2 per rank"),
         ([on("a", {0}), on("a", {1})], "warn", "bound to 2 of 4 cores"),
-        ([on("a", {0, 1, 2, 3})] * 5, "warn", "over-subscribed, 5 learners on 4 cores"),
-        ([on("a", {0, 1, 2, 3}), *[on("b", {0, 1, 2, 3})] * 8], "warn", "0.5 per learner; b is over-subscribed"),
+        ([on("a", {0, 1, 2, 3})] * 5, "warn", "over-subscribed, 5 ranks on 4 cores"),
+        ([on("a", {0, 1, 2, 3}), *[on("b", {0, 1, 2, 3})] * 8], "warn", "0.5 per rank; b is over-subscribed"),
     ],
 )
 def test_cores(everyone: list[Facts], level: str, words: str) -> None:
@@ -133,7 +133,7 @@ def test_gpus_are_compared_with_the_learners_of_their_host() -> None:
     one_each = findings.judge_gpus([on("a", {0}, gpus="x"), on("a", {0}, gpus="y")])
     assert (one_each.level, one_each.detail) == ("ok", "2 per host")
     short = findings.judge_gpus([on("a", {0}, gpus="xy")] * 2 + [on("b", {0}, node=1, gpus="z")] * 2)
-    assert (short.level, short.detail) == ("warn", "1 per host; fewer than learners on b")
+    assert (short.level, short.detail) == ("warn", "1 per host; fewer than ranks on b")
 
 
 @pytest.mark.parametrize(
@@ -250,12 +250,12 @@ def test_flags_for_mpich() -> None:
 
 def test_what_a_check_raises_is_a_finding() -> None:
     """One of two learners fails, the other succeeds."""
-    problem = "learner 1: Exception: MPI_ERR_WIN: invalid window"
+    problem = "rank 1: Exception: MPI_ERR_WIN: invalid window"
     learners = SimpleNamespace(rank=0, size=2, gather=lambda own: [own, problem])
     for level in ("FAIL", "warn"):
         (found,) = probes.attempt(learners, "window", lambda: [], level=level)  # type: ignore[arg-type]
         assert (found.level, found.title) == (level, "window")
-        assert found.detail == problem + " (1 of 2 learners)"
+        assert found.detail == problem + " (1 of 2 ranks)"
 
 
 def test_a_missing_mpi_library_is_one_line(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
@@ -287,7 +287,7 @@ def test_one_host(mpirun, n: int) -> None:
     done = mpirun(n, *DOCTOR, *UNCOMPRESSED)
     found = printed_findings(done.stdout)
     assert not [line for line in found.items() if line[1][0] == "FAIL"]
-    assert found["learners"][1].startswith(f"{n} on 1 host") and found["learners"][1].endswith(", 1 node")
+    assert found["ranks"][1].startswith(f"{n} on 1 host")
     assert found["window"][0] == found["AD-PSGD window"][0] == "ok"
     assert f" {10 * n} numbers, each taken by one learner" in found["AD-PSGD window"][1]
     assert n == 1 or found["exchange"] == ("ok", "by shared memory: 6 steps equal eq. 2")
@@ -404,8 +404,8 @@ def test_a_window_of_all_that_mpi_refuses_is_a_warning(mpirun, problem: str) -> 
     )
     done = mpirun(2, "-c", program, *UNCOMPRESSED, "--pretend-nodes", status=0)
     level, detail = printed_findings(done.stdout)["AD-PSGD window"]
-    assert level == "warn" and "learner 0: ZeroDivisionError" in detail
-    assert f"({1 if 'rank' in problem else 2} of 2 learners)" in detail
+    assert level == "warn" and "rank 0: ZeroDivisionError" in detail
+    assert f"({1 if 'rank' in problem else 2} of 2 ranks)" in detail
     assert "Flags to use on this cluster" in done.stdout
 
 
@@ -437,7 +437,7 @@ def test_two_hosts_and_the_flags_given_for_them(loaded_python) -> None:
         done = run_on_host1(words, timeout=HUNG, env={"PYTHONPATH": str(REPOSITORY)}, cwd=REPOSITORY)
         found = printed_findings(done.stdout)
         assert done.returncode == 0, done.stdout + done.stderr
-        assert found["learners"][1] == "4 on 2 hosts (host1:2,host2:2), 2 nodes"
+        assert found["ranks"][1] == "4 on 2 hosts (host1:2,host2:2)"
         assert found["exchange"][0] == found["window"][0] == found["AD-PSGD window"][0] == "ok"
         assert "one-sided MPI" in found["exchange"][1] and found["other transport"][0] == "ok"
         assert found["network"][0] == "ok" and found["network"][1].startswith("TCP on eth0")

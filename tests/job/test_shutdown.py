@@ -17,7 +17,7 @@ def test_an_exception_on_one_learner_ends_the_job(loaded_python):
     learner = ["sh", "-c", python, "sh", str(find_program("failing_learner.py")), "exception", "300", "complete"]
     done = run([*mpi.mpirun(3), *learner], HUNG, None)
     assert done.returncode != 0
-    assert "learner 1 ends the job: ArithmeticError: this learner is meant to fail" in done.stderr
+    assert "rank 1 ends the job: ArithmeticError: this learner is meant to fail" in done.stderr
     assert "trained to the end" not in done.stdout
 
 
@@ -36,7 +36,7 @@ dpsgd.init().barrier()
 def test_the_reason_is_also_seen_beside_a_process_group_of_pytorch(mpirun, tmp_path):
     done = mpirun(2, "-c", WITH_A_PROCESS_GROUP, tmp_path / "store", status=None)
     assert done.returncode != 0
-    assert "learner 1 ends the job: ArithmeticError: this learner is meant to fail" in done.stderr
+    assert "rank 1 ends the job: ArithmeticError: this learner is meant to fail" in done.stderr
     assert "Traceback" in done.stderr
 
 

@@ -62,16 +62,16 @@ def together(*work):
 def test_those_who_wait_for_each_other_are_named_with_their_calls():
     first, second, _ = learners(3, ["host1", "host1", "host2"])
     errors = together(lambda: stall(first, "averaged()"), lambda: stall(second, "step()"))
-    place = "learner 0 is in averaged(), learner 1 in step(); elsewhere: learner 2 on host2"
+    place = "rank 0 is in averaged(), rank 1 in step(); elsewhere: rank 2 on host2"
     assert errors == [f"{place}; nothing new; gave up after 0 s"] * 2
 
 
 def test_the_outermost_call_counts():
     job, _ = learners(2)
     with job.inside("averaged()"), job.inside("a sum over learners"):
-        assert job.describe().startswith("learner 0 is in averaged();")
+        assert job.describe().startswith("rank 0 is in averaged();")
     with job.inside("step()"):
-        assert job.describe().startswith("learner 0 is in step();")
+        assert job.describe().startswith("rank 0 is in step();")
 
 
 def test_who_has_gone_on_is_elsewhere():
@@ -83,7 +83,7 @@ def test_who_has_gone_on_is_elsewhere():
             second.wait_for(arrived.is_set, late, SOON)
 
     together(waits_and_goes_on, lambda: threading.Timer(0.7 * SOON, arrived.set).start())
-    assert stall(first, "averaged()").startswith("learner 0 is in averaged(); elsewhere: learner 1 on host1")
+    assert stall(first, "averaged()").startswith("rank 0 is in averaged(); elsewhere: rank 1 on host1")
 
 
 def test_one_of_those_who_wait_warns(monkeypatch, caplog):
@@ -92,7 +92,7 @@ def test_one_of_those_who_wait_warns(monkeypatch, caplog):
     with caplog.at_level(logging.WARNING):
         together(*[lambda job=job: stall(job, "step()") for job in others])
     assert [record.getMessage() for record in caplog.records] == [
-        "learners 1 and 2 are in step(); elsewhere: learner 0 on host1; nothing new; waiting for 0 s"
+        "ranks 1 and 2 are in step(); elsewhere: rank 0 on host1; nothing new; waiting for 0 s"
     ]
 
 
@@ -109,14 +109,21 @@ def test_messages_do_not_pile_up_at_a_learner_that_never_waits(monkeypatch):
 @pytest.mark.parametrize(
     ("ranks", "words"),
     [
-        ([3], "learner 3"),
-        ([0, 1], "learners 0 and 1"),
-        ([0, 2, 3, 4, 9], "learners 0, 2 to 4 and 9"),
-        (range(1000), "learners 0 to 999"),
+        ([3], "rank 3"),
+        ([0, 1], "ranks 0 and 1"),
+        ([0, 2, 3, 4, 9], "ranks 0, 2 to 4 and 9"),
+        (range(1000), "ranks 0 to 999"),
     ],
 )
 def test_many_learners_are_named_briefly(ranks, words):
     assert whereabouts._name(list(ranks)) == words
+
+
+def test_a_subgroup_names_its_ranks_as_the_job_does():
+    second = Whereabouts(Lists(1, [[], []]), 1, ["host1", "host2"])
+    second.job_ranks = [1, 3]
+    with second.inside("step()"):
+        assert second.describe() == "rank 3 is in step(); elsewhere: rank 1 on host1"
 
 
 JOB = """
@@ -138,7 +145,7 @@ def test_learners_of_a_job_tell_each_other_where_they_wait(mpirun, tmp_path):
     (tmp_path / "job.py").write_text(JOB)
     done = mpirun(2, tmp_path / "job.py", status=None)
     assert done.returncode != 0
-    assert "StallError: learner 0 is in averaged(), learner 1 in step(); " in done.stderr, done.stderr
+    assert "StallError: rank 0 is in averaged(), rank 1 in step(); " in done.stderr, done.stderr
 
 
 @pytest.mark.mpi
@@ -151,7 +158,7 @@ def test_calls_of_different_kinds_are_an_error_on_all_learners(mpirun):
 def test_a_learner_that_waits_for_one_whose_script_has_ended_ends_the_job(mpirun, status):
     done = mpirun(3, find_program("calls_differ.py"), status, status=None, timeout=60)
     assert done.returncode == 1
-    assert "learner 0 is in averaged(), learners 1 and 2 in close()" in done.stderr, done.stderr
+    assert "rank 0 is in averaged(), ranks 1 and 2 in close()" in done.stderr, done.stderr
     assert "evaluated" not in done.stdout
 
 
@@ -187,7 +194,7 @@ for step in range(9):
 def test_averaged_may_take_any_time_but_all_have_to_enter_it(request, launcher, tmp_path):
     done = request.getfixturevalue(launcher)(2, "-c", VALIDATING, tmp_path / "has-waited", status=1)
     assert "went on" in done.stdout, done.stderr
-    assert "every learner has to enter averaged() after the same step; learner 1 is in step()" in done.stderr
+    assert "every rank has to enter averaged() after the same step; rank 1 is in step()" in done.stderr
 
 
 @pytest.mark.mpi

@@ -31,8 +31,8 @@ print("trained to the end")
 @pytest.mark.parametrize(
     ("end", "words"),
     [
-        ("raise ArithmeticError('meant to fail')", "learner 1 ends the job: ArithmeticError: meant to fail"),
-        ("sys.exit()", "learner 0 ends the job: RuntimeError: learner 1 has ended its script"),
+        ("raise ArithmeticError('meant to fail')", "rank 1 ends the job: ArithmeticError: meant to fail"),
+        ("sys.exit()", "rank 0 ends the job: RuntimeError: rank 1 has ended its script"),
     ],
 )
 def test_a_learner_that_ends_is_named_and_ends_the_job(torchrun, tmp_path, end, words):

@@ -65,21 +65,19 @@ FAULTS = [
         "stopped (SIGSTOP), SSGD",
         "stop",
         SSGD,
-        r"elsewhere: learner 1 on \S+; learner \d waits in [\w\s-]+ for the others; gave up after 8 s",
+        r"elsewhere: rank 1 on \S+; rank \d waits in [\w\s-]+ for the others; gave up after 8 s",
     ),
-    Fault("an exception", "exception", DPSGD, r"learner 1 ends the job: ArithmeticError"),
+    Fault("an exception", "exception", DPSGD, r"rank 1 ends the job: ArithmeticError"),
     # PyTorch checks every five seconds whether its workers are alive.
     Fault(
         "a data loader's worker dies",
         "worker",
         DPSGD,
-        r"learner 1 ends the job: RuntimeError: DataLoader worker",
+        r"rank 1 ends the job: RuntimeError: DataLoader worker",
         stall=60,
     ),
-    Fault("out of memory", "memory", DPSGD, r"learner 1 ends the job: RuntimeError: .*(allocate|memory)"),
-    Fault(
-        "disk full while saving", "none", DPSGD, r"learner \d ends the job: CheckpointError: cannot write", disk="700k"
-    ),
+    Fault("out of memory", "memory", DPSGD, r"rank 1 ends the job: RuntimeError: .*(allocate|memory)"),
+    Fault("disk full while saving", "none", DPSGD, r"rank \d ends the job: CheckpointError: cannot write", disk="700k"),
     Fault("/dev/shm too small, AD-PSGD", "none", ADPSGD, r"shared memory, and /dev/shm has", "512k", starts=False),
     Fault("another model on one learner", "model", DPSGD, r"the model of learner 1 differs", starts=False),
 ]

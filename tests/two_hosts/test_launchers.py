@@ -59,7 +59,7 @@ def test_hosts_with_a_bridge_of_docker_hear_which_setting_helps(loaded_python, t
     script = f"""
         {bridge}; ssh host2 "{bridge}"
         {start.format("--mca btl_tcp_latency 100")} >{tmp_path}/log 2>&1 &
-        until grep --text "learner 0 hears nothing" {tmp_path}/log; do sleep 0.1; done
+        until grep --text "rank 0 hears nothing" {tmp_path}/log; do sleep 0.1; done
         kill $!
         {start.format("--mca btl_tcp_if_include 10.77.0.0/24")}
     """

@@ -51,7 +51,7 @@ class HierarchicalExchange(Exchange):
         if not isinstance(graph, Hierarchical):
             graph = Hierarchical(graph.size, node_of=node_of if mixes_everyone(self.learners) else ())
         if graph.node_of != node_of:
-            raise ValueError(f"the topology has the learners on nodes {graph.node_of}, but they are {node_of}")
+            raise ValueError(f"the topology has the learners on hosts {graph.node_of}, but they are on {node_of}")
         self._crossing = Crossing(self.learners, self.parameters, graph, is_pinned)
         self._engine = self._crossing.engine
 

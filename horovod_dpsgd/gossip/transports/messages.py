@@ -37,7 +37,7 @@ class MPIMessages:
 
         if MPI.Query_thread() != MPI.THREAD_MULTIPLE:
             raise RuntimeError(
-                "training on more than one node needs MPI_THREAD_MULTIPLE: start MPI by mpi4py, or ask for that level"
+                "training on more than one host needs MPI_THREAD_MULTIPLE: start MPI by mpi4py, or ask for that level"
             )
         self.world = learners.world.Dup()
         self._never_matched = self.world.Irecv(bytearray(), source=self.world.rank)

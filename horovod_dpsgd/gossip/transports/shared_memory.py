@@ -139,7 +139,7 @@ def allocate(learners: Learners, nbytes: int) -> tuple[Memory, str]:
         memory, problem = _by_files(learners, nbytes, problem)
     elif not problem:  # else Open MPI 5.0.11 fails on one learner and leaves the others in the call; MPICH is silent
         memory = MPIMemory(learners, nbytes)
-    problems = learners.gather(problem and f"the learners on {learners.hosts[learners.rank]} {problem}")
+    problems = learners.gather(problem and f"the ranks on {learners.hosts[learners.rank]} {problem}")
     if memory and any(problems[rank] for rank in learners.local_ranks):
         memory.free()
         memory = None
@@ -194,7 +194,7 @@ def lack_of_space(learners: Learners, nbytes: int) -> str:
     remedy = remedies.get(limit, f", or enlarge {limit} (docker: --shm-size)")
     return (
         f"need {needed / 1e6:.3g} MB of shared memory, and {limit or 'it'} has {free / 1e6:.3g} MB free{reserve}: "
-        f"start fewer learners per host{remedy}"
+        f"start fewer ranks per host{remedy}"
     )
 
 

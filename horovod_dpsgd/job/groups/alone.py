@@ -14,7 +14,7 @@ from horovod_dpsgd.job.groups.group import Done, Group, Mailbox
 
 class NoMail(Mailbox):
     def send(self, thing: Any, rank: int) -> None:
-        raise ValueError(f"there is no learner {rank}")
+        raise ValueError(f"there is no rank {rank}")
 
     def receive(self) -> None:
         return None

@@ -204,7 +204,7 @@ def _wait_for_all(world: MPI.Intracomm) -> None:
     """
     warns = processes.environment_local_rank() == 0
     message = (
-        f"learner {world.rank} hears nothing from the others: they have not started yet, or MPI tries a network that "
+        f"rank {world.rank} hears nothing from the others: they have not started yet, or MPI tries a network that "
         "does not connect the hosts, such as docker's bridge; pick the right one with mpirun --mca btl_tcp_if_include "
         "NETWORK/BITS"
     )

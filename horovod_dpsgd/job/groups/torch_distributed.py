@@ -167,7 +167,7 @@ class TorchGroup(Group):
         with suppress(distributed.DistNetworkError):  # the store may have ended with rank 0
             if self.notices.check([ENDED]):
                 return RuntimeError(self.notices.get(ENDED).decode())
-        return RuntimeError(f"another learner has ended, or cannot be reached any more: {error}")
+        return RuntimeError(f"another rank has ended, or cannot be reached any more: {error}")
 
     def among(self, ranks: Sequence[int]) -> TorchGroup:
         return TorchGroup(self.new_store(ranks[0]), ranks.index(self.rank), len(ranks), notices=self.notices)
@@ -196,7 +196,7 @@ class TorchGroup(Group):
         if gpu is None or store.add(f"users of {self.node} {gpu}", 1) > 1:
             store.set("no NCCL", "")
         store.add("arrived", 1)
-        line = f"learner {self.rank} uses PyTorch's default process group, and waits for all others to use it, too"
+        line = f"rank {self.rank} uses PyTorch's default process group, and waits for all others to use it, too"
         wait_until(lambda: store.add("arrived", 0) == self.size, lambda: line, RENDEZVOUS_TIMEOUT)
         return not store.check(["no NCCL"])
 
@@ -208,7 +208,7 @@ class TorchGroup(Group):
         os._exit(1)  # the launcher ends the others. `sys.exit` would wait for them in handlers
 
     def leave(self) -> None:
-        self._note_end(f"learner {self.rank} has ended its script. {UNEQUAL}")
+        self._note_end(f"rank {self.rank} has ended its script. {UNEQUAL}")
 
     def _note_end(self, reason: str) -> None:
         with suppress(RuntimeError):  # where learner 0 has the store, and has ended before: nobody waits any more
@@ -234,7 +234,7 @@ def can_use_nccl(group: Group, device: torch.device | None) -> bool:
     gpu = None
     if device is not None and distributed.is_nccl_available():
         gpu = group.node, gpu_name(device.index)
-    line = "the other learners have not reported their GPUs"
+    line = "the other ranks have not reported their GPUs"
     gpus = group.gather(packed(gpu), lambda done: wait_until(done, lambda: line, RENDEZVOUS_TIMEOUT))
     return None not in gpus and len(set(gpus)) == group.size
 
@@ -276,7 +276,7 @@ def _rendezvous(store: distributed.Store, rank: int, size: int) -> distributed.S
     missing = set(range(1, size)) if rank == 0 else {0}
 
     def describe() -> str:
-        return f"learner {rank} waits for learner {', '.join(map(str, sorted(missing)))} to call horovod_dpsgd"
+        return f"rank {rank} waits for rank {', '.join(map(str, sorted(missing)))} to call horovod_dpsgd"
 
     def answer() -> bool:
         for other in list(missing):

@@ -9,7 +9,7 @@ class Progress:
     """The part of the optimizer's state that counts training and data.
 
     Args:
-        size, epoch_steps, epoch_batches: The number of learners, and the length of an epoch with that many learners.
+        size, epoch_steps, epoch_batches: The number of ranks, and the length of an epoch with that many ranks.
 
     Attributes:
         batches: The number of batches that all learners together have trained on. It tells which of two states is
@@ -52,7 +52,7 @@ class Progress:
             self.read = step % epoch_steps * max(1, epoch_batches // epoch_steps)
             if step and self.size != self._learners:
                 log.warning(
-                    "the checkpoint of %d learners does not record its epoch: assuming that an epoch had %d steps, too",
+                    "the checkpoint of %d ranks does not record its epoch: assuming that an epoch had %d steps, too",
                     self.size,
                     epoch_steps,
                 )

@@ -113,7 +113,7 @@ class StepReports:
 
         if not is_settled():
             self.ask(question)
-            self._learners.wait_for(is_settled, lambda: f"learner {self._learners.rank} asks if it has skipped a step")
+            self._learners.wait_for(is_settled, lambda: f"rank {self._learners.rank} asks if it has skipped a step")
         return found[0] if found else None
 
     def ask(self, question: Question) -> None:

@@ -68,7 +68,7 @@ class UnevenInputs:
 
         while True:
             own = self._begun()
-            self.learners.wait_for(is_ready, lambda: f"learner {self.learners.rank} has no batches left")
+            self.learners.wait_for(is_ready, lambda: f"rank {self.learners.rank} has no batches left")
             if most() == own:
                 break
             yield most()

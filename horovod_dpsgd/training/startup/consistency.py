@@ -1,4 +1,4 @@
-"""Checks that all learners have the same recipe, code and package versions before they train together."""
+"""Checks that all ranks have the same recipe, code and package versions before they train together."""
 
 import functools
 import hashlib
@@ -18,9 +18,9 @@ PROGRAMS = LIBRARY / "programs"  # where an installed package has benchmarks/
 
 
 def check_consistency(learners: Learners, recipe: Recipe) -> None:
-    """Raise MachineError, on all learners, if one has another recipe, code or version than learner 0. Collective.
+    """Raise MachineError, on all ranks, if one has another recipe, code or version than rank 0. Collective.
 
-    Modules of the script are compared if both learners have loaded them: the one that prepares data may load more.
+    Modules of the script are compared if both ranks have loaded them: the one that prepares data may load more.
     """
     facts = versions() | {"recipe": hashlib.sha256(recipe.text().encode()).hexdigest()[:12]}
     modules = code_digests()
@@ -32,7 +32,7 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
         if different:
             differences = "; ".join(f"{name} {value}, there {its.get(name)}" for name, value in different.items())
             raise MachineError(
-                f"learner {rank} on {learners.hosts[rank]} differs from learner 0 on {learners.hosts[0]}, "
+                f"rank {rank} on {learners.hosts[rank]} differs from rank 0 on {learners.hosts[0]}, "
                 f"which has {differences}: use the same code, recipe and packages on all hosts"
             )
 

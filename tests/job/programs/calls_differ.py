@@ -28,17 +28,17 @@ def evaluate():
 
 
 for one, other, words in (
-    (evaluate, lambda: learners.mean_of(1.0), "learner 0 is in averaged(), learner 1 in mean_of()"),
-    (evaluate, learners.barrier, "learner 0 is in averaged(), learner 1 in a barrier"),
+    (evaluate, lambda: learners.mean_of(1.0), "rank 0 is in averaged(), rank 1 in mean_of()"),
+    (evaluate, learners.barrier, "rank 0 is in averaged(), rank 1 in a barrier"),
     (
         lambda: learners.gather(1),
         lambda: learners.broadcast(1),
-        "learner 0 is in a gathering, learner 1 in a broadcast",
+        "rank 0 is in a gathering, rank 1 in a broadcast",
     ),
     (
         lambda: learners.sum(torch.ones(2)),
         lambda: learners.sum(torch.ones(3)),
-        "learner 0 is in sum(), for a sum of 2 numbers of type float32, learner 1 in sum(), for a sum of 3",
+        "rank 0 is in sum(), for a sum of 2 numbers of type float32, rank 1 in sum(), for a sum of 3",
     ),
 ):
     with pytest.raises(RuntimeError, match=re.escape(words)):

@@ -55,4 +55,4 @@ def test_a_slow_start_is_one_plain_line(learners, monkeypatch, caplog):
         wait()
     assert caplog.messages == ["still loading the data and the model on host2"]
     wait()
-    assert "elsewhere: learner 1 on host2" in caplog.messages[-1]
+    assert "elsewhere: rank 1 on host2" in caplog.messages[-1]

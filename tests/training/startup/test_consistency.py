@@ -58,7 +58,7 @@ def test_other_versions_are_named(monkeypatch):
     )
     with pytest.raises(MachineError) as error:
         consistency.check_consistency(TwoLearners(), Recipe(task="t", model="m", lr=1, batch_size=1, max_steps=1))
-    words = "learner 1 on host2 differs from learner 0 on host1, which has torch 2.9.1, there 2.8.0; mpi_lib"
+    words = "rank 1 on host2 differs from rank 0 on host1, which has torch 2.9.1, there 2.8.0; mpi_lib"
     assert words in str(error.value)
 
 
@@ -85,5 +85,5 @@ def test_other_code_on_one_learner_is_named_before_anything_is_trained(loaded_py
     errors = [line for line in done.stderr.splitlines() if "error:" in line]
     assert len(errors) == 1
     code = f"code of {'horovod_dpsgd' if change == 'library' else 'benchmarks.cv.mnist_task'}"
-    assert re.search(f"learner 1 on .* differs from learner 0 .*{code} \\w+, there \\w+", errors[0]), errors
+    assert re.search(f"rank 1 on .* differs from rank 0 .*{code} \\w+, there \\w+", errors[0]), errors
     assert not run.exists()
