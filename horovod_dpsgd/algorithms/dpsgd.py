@@ -70,7 +70,10 @@ class DPSGD(Decentralized):
     # A step
 
     def begin_step(self) -> None:
-        """Start to send the weights, which then travel during forward and backward."""
+        """Start to send the weights, which then travel during forward and backward.
+
+        If the exchange runs `ahead`, the last `end_step` has done that already, and only the first step sends here.
+        """
         if not self.mixes_after_update:
             self._publish()  # w_j(t)
 
@@ -98,7 +101,7 @@ class DPSGD(Decentralized):
         self.step += 1
         self._count_step_alone()
         self.compare_gradients()
-        if self.exchange.ahead:
+        if self.exchange.ahead:  # the transfer then overlaps with loading the next batch too
             self.exchange.publish()  # w_j(t+1)
 
     def _publish(self) -> None:
@@ -111,10 +114,11 @@ class DPSGD(Decentralized):
         if self.moments:
             self.moments.mix()
         self.replica.read()
-        if self.settings.ahead:  # or the host would wait for a GPU to compare the weights
+        if self.settings.ahead:
+            # The training loop never changes published weights. Comparing them would synchronize with the GPU
             self.exchange.is_unchanged = True
         if self.exchange.mix():
-            self.replica.write_back()
+            self.replica.write_back()  # each rank of this learner has mixed only its own part of the weights
         self.exposed_seconds = sum(exchange.exposed_seconds for exchange in self._exchanges())
 
     def bytes_sent(self, step: int, between_nodes: bool = False) -> int:

@@ -50,9 +50,11 @@ def create(
         with suppress(NoNccl):
             return NcclNodeExchange(*arguments)
     try:
-        return _kind(learners, parameters, topology, compressed)(*arguments)
+        kind = _kind(learners, parameters, topology, compressed)
+        return kind(*arguments)
     except NoSharedMemory:
-        return _kind_without_shared_memory(learners, parameters, topology)(*arguments)
+        kind = _kind_without_shared_memory(learners, parameters, topology)
+        return kind(*arguments)
 
 
 def _kind_without_shared_memory(learners: Learners, parameters: FlatParameters, topology: Topology) -> type[Exchange]:
@@ -68,20 +70,27 @@ def _kind(
     learners: Learners, parameters: FlatParameters, topology: Topology, compressed: bool | Codec
 ) -> type[Exchange]:
     graph = topology.graph
-    everyone = isinstance(graph, Complete) and not isinstance(compressed, ModuloCodec)  # codes cannot be summed
     if isinstance(graph, Hierarchical):
         return NodeExchange
     if isinstance(learners, ElasticLearners):
         return ElasticExchange
-    if everyone and compressed and learners.size > 2:
-        return CompressedAllReduceExchange
-    if not learners.group.uses_mpi:
-        if everyone and learners.size > 2:
-            return AllReduceExchange
-        return NcclExchange if takes_nccl(learners.group, parameters.device) else HostMemoryExchange
-    few = learners.size <= 2 or parameters.numel < DIVIDE_FROM
-    if not everyone or (learners.nodes == 1 and few):
-        return HostMemoryExchange
-    if compressed or not mixes_everyone(learners):
+
+    is_sum_of_all = isinstance(graph, Complete) and not isinstance(compressed, ModuloCodec)  # codes cannot be summed
+    if is_sum_of_all and learners.size > 2:
+        return _kind_for_complete(learners, parameters, bool(compressed))
+    if is_sum_of_all and compressed and learners.group.uses_mpi and learners.nodes > 1:
         return AllReduceExchange
-    return NodeExchange if learners.size > 2 else HostMemoryExchange  # a node of one learner has nothing to average
+    if not learners.group.uses_mpi and takes_nccl(learners.group, parameters.device):
+        return NcclExchange
+    return HostMemoryExchange
+
+
+def _kind_for_complete(learners: Learners, parameters: FlatParameters, is_compressed: bool) -> type[Exchange]:
+    """Return the exchange that gives three or more learners the mean of all."""
+    if is_compressed:
+        return CompressedAllReduceExchange
+    if not learners.group.uses_mpi or not mixes_everyone(learners):
+        return AllReduceExchange
+    if learners.nodes == 1 and parameters.numel < DIVIDE_FROM:
+        return HostMemoryExchange
+    return NodeExchange

@@ -125,8 +125,7 @@ class Exchange(ABC):
         if self._published == self.step:
             return
         start = time.perf_counter()
-        steps_to_send_for = range(max(self.step, self._due + 1), self.step + self.delay + 1)
-        next_due = next(filter(self.is_due, steps_to_send_for), None)
+        next_due = self._next_unsent()
         if next_due is not None:
             self._due = next_due
             self._copied_at = self.step if message is None else None
@@ -134,6 +133,14 @@ class Exchange(ABC):
             self._start()
         self._published = self.step
         self._publishing_seconds = time.perf_counter() - start
+
+    def _next_unsent(self) -> int | None:
+        """Return the step whose message must be sent now, if any. With a delay, it may be a later step."""
+        first = max(self.step, self._due + 1)
+        for step in range(first, self.step + self.delay + 1):
+            if self.is_due(step):
+                return step
+        return None
 
     def in_flight(self) -> Tensor | None:
         """Return this learner's message of an earlier step that is still to be mixed, or None."""
@@ -169,7 +176,7 @@ class Exchange(ABC):
     def mix(self) -> bool:
         """Wait for the others' weights, and mix them into the model's, in place. Returns whether that was due."""
         if self.ahead or self._published != self.step:
-            self.is_unchanged = True
+            self.is_unchanged = True  # nothing can come between publishing and mixing
         self.publish()
         start = time.perf_counter()
         is_due = self.is_due(self.step)
@@ -182,18 +189,22 @@ class Exchange(ABC):
         self.step += 1
         self.is_unchanged = False
         self._end()
+        self._show_weights_to_codec()
+        self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
+        return is_due
+
+    def _show_weights_to_codec(self) -> None:
+        """Let a codec that extrapolates the weights see them before the last updates that precede its next message."""
         for later in range(self.codec.observed_updates):
             due = self.step + later + self.delay
             if self.is_due(due):
                 self.codec.observe(self._number(due), later + 1, self.parameters.parameters)
-        self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
-        return is_due
 
     def _equals_published(self) -> bool:
         return (self._gpu or self.parameters).equal(self._own)
 
     def _mix_arrived(self) -> None:
-        if not self.codec.is_whole:
+        if not self.codec.is_whole:  # the messages are codes, which only the codec can apply
             others = [(message, share) for message, share in self._terms() if message is not self._own]
             self.codec.correct(self._number(self.step), self.parameters.parameters, self._own, others)
         elif self._others_are_finite():
@@ -239,6 +250,7 @@ class Exchange(ABC):
         if self.is_unchanged:
             self._mix_published(block, block.weights)
             return
+        # Mix the published copies, and then add back how the weights differ from this learner's copy
         published = as_types_of(block.weights, block.of(self._own))
         if is_finite(self._own[block.start : block.stop]):
             change = torch._foreach_sub(block.weights, published)
@@ -304,7 +316,7 @@ class Exchange(ABC):
         """Write the message to the buffer of the next exchange; return it on the parameters' device."""
         buffer = self._buffer(self._due)
         own = buffer
-        if buffer.device != self.parameters.device:
+        if buffer.device != self.parameters.device:  # encode on the GPU, so that only the message reaches the host
             if self._on_device is None:
                 self._on_device = torch.zeros_like(buffer, device=self.parameters.device)
             own = self._on_device
@@ -360,11 +372,14 @@ class Exchange(ABC):
 def looks_finite(flat: Tensor, reference: Tensor) -> bool:
     """Return whether a sample of the numbers is finite. A gradient that is not finite spoils all weights, or nearly.
 
-    An infinity that `reference` has in the same place is meant, as in a mask, and counts as finite.
+    An infinity that `reference` has in the same place is intended, as in a mask, and counts as finite.
     """
     stride = max(1, flat.numel() // SAMPLE)
     sample = flat[::stride]
-    return is_finite(sample) or bool((sample.isfinite() | (sample == reference[::stride].to(flat.device))).all())
+    if is_finite(sample):
+        return True
+    is_intended = sample == reference[::stride].to(flat.device)
+    return bool((sample.isfinite() | is_intended).all())
 
 
 def is_finite(tensor: Tensor) -> bool:
@@ -403,8 +418,11 @@ def mix_into(out: list[Tensor], terms: Sequence[list[Tensor]], coefficients: Seq
         return
     # At least 32 bits: bfloat16 would be rounded after each term
     wide = [torch.promote_types(mixed.dtype, torch.float32) for mixed in out]
-    first, *others = ([part.to(dtype) for part, dtype in zip(term, wide, strict=True)] for term in terms)
-    total = torch._foreach_mul(first, coefficients[0])
-    for term, coefficient in zip(others, coefficients[1:], strict=True):
-        torch._foreach_add_(total, term, alpha=coefficient)
+
+    def widened(term: list[Tensor]) -> list[Tensor]:
+        return [part.to(dtype) for part, dtype in zip(term, wide, strict=True)]
+
+    total = torch._foreach_mul(widened(terms[0]), coefficients[0])
+    for term, coefficient in zip(terms[1:], coefficients[1:], strict=True):
+        torch._foreach_add_(total, widened(term), alpha=coefficient)
     copy_by_dtype(out, list(total))

@@ -87,11 +87,11 @@ class Crossing:
 
     def parts_of_node(self, exchange: int) -> list[tuple[int, slice]]:
         """Return all elements that this node swaps in an exchange, each with the local rank of its learner."""
-        return [
-            (local_rank, part)
-            for local_rank, rank in enumerate(self._learners.local_ranks)
-            for part in self.parts(exchange, rank).values()
-        ]
+        parts = []
+        for local_rank, rank in enumerate(self._learners.local_ranks):
+            for part in self.parts(exchange, rank).values():
+                parts.append((local_rank, part))
+        return parts
 
     def swap(self, outgoing: Mapping[int, Tensor], step: int) -> Job:
         """Return the job that sends this learner's `parts` of the mean, in host memory, and fills `received`."""

@@ -3,6 +3,9 @@
 Over TCP, MPI transfers do not progress by themselves: both sides have to call the MPI library, which a learner does not
 do during forward and backward (pmodels/mpich#5565, open-mpi/ompi#9759). gloo's do, but can only be waited for, without
 a timeout or a warning. The thread is started only in jobs that need messages.
+
+A `Job` is a generator. Where it would have to wait, it yields the seconds after which it wants to be continued. So one
+thread can drive several transfers at once.
 """
 
 import threading
@@ -77,7 +80,7 @@ class ProgressEngine:
         """Once `ready()` is true, send `message` to all ranks in `inboxes`, and receive theirs there."""
 
         def job() -> Job:
-            yield from completion(ready)
+            yield from completion(ready)  # a GPU may still be copying the message to host memory
             yield from self.messages.swap(dict.fromkeys(inboxes, message), inboxes, step)
 
         return self.submit(job())
@@ -116,8 +119,10 @@ class ProgressEngine:
             pause = pending.advance()
             if pause is None:
                 running.remove(pending)
+            elif pending.awaited:
+                pauses.append(AWAITED)
             else:
-                pauses.append(AWAITED if pending.awaited else pause)
+                pauses.append(pause)
         pauses.append(self.messages.progress())
         return min(pauses)
 

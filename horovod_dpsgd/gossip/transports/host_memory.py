@@ -52,11 +52,7 @@ class HostMemoryExchange(PartnerExchange):
             log.warning("weights are exchanged by messages, which is slower, because %s", self.window.problem)
         self._inboxes: list[Tensor] = []
         if learners.nodes > 1 or self.window.problem:
-            count = self._most_partners_away()
-            is_pinned = parameters.device.type == "cuda"
-            puts = None if count is None else one_sided.connect(learners, self.window.areas[0], count, is_pinned)
-            self._engine = ProgressEngine(learners, puts)
-            self._inboxes = puts.inboxes if puts else []
+            self._start_engine()
         self.route = describe_route(self.window, self._engine)
         self._staging = staging(parameters.device)
         if learners.size > 1:
@@ -64,15 +60,30 @@ class HostMemoryExchange(PartnerExchange):
             if parameters.device.type == "cuda":
                 self.window.pin()
 
+    def _start_engine(self) -> None:
+        """Start the thread for partners outside the shared memory. It uses Put if it can, and else messages."""
+        puts = None
+        count = self._most_partners_away()
+        if count is not None:
+            is_pinned = self.parameters.device.type == "cuda"
+            puts = one_sided.connect(self.learners, self.window.areas[0], count, is_pinned)
+        if puts:
+            self._inboxes = puts.inboxes
+        self._engine = ProgressEngine(self.learners, puts)
+
     def _most_partners_away(self) -> int | None:
         """Return the most partners on other nodes in any step, or None if unknown. An MPI window cannot grow later."""
         graph = self.topology.graph
         learners = self.learners
         if self.window.problem or graph.summed or type(graph) not in TOPOLOGIES.values():
             return None
-        if graph.relabelled:
+        if graph.relabelled:  # this learner may get any row of the matrix, with all its partners on other nodes
             return max(len(graph.partners(0, rank)) for rank in range(graph.size))
-        return max(len(learners.on_other_nodes(graph.partners(step, learners.rank))) for step in range(graph.period))
+        most = 0
+        for step in range(graph.period):
+            away = learners.on_other_nodes(graph.partners(step, learners.rank))
+            most = max(most, len(away))
+        return most
 
     def restart(self, step: int) -> None:
         super().restart(step)
@@ -103,7 +114,9 @@ class HostMemoryExchange(PartnerExchange):
         return self.window.area(rank, step % len(self.window.areas))
 
     def _buffer(self, step: int) -> Tensor:
-        for old in [old for old in self._readers if old <= step - 2]:
+        # This step's area is reused, so wait for the partners that may still be reading its old weights
+        old_steps = [old for old in self._readers if old <= step - 2]
+        for old in old_steps:
             for k in self._readers.pop(old):
                 self.learners.wait_for(partial(self._has_mixed, k, old), partial(self._stalled_on_node, k))
         return self._area(self.learners.rank, step)[: self.codec.numel]
@@ -111,17 +124,20 @@ class HostMemoryExchange(PartnerExchange):
     def _start(self) -> None:
         step = self._due
         rank = self.learners.rank
-        self._row, area = self.topology.row(step, rank), self._area(rank, step)
+        self._row = self.topology.row(step, rank)
+        area = self._area(rank, step)
         self._write_rate(area)
+
+        # Partners on this node read the area in place. The engine sends it to all others
         self._readers[step] = [k for k in self._row if k != rank and k in self.window.ranks]
         away = sorted(self._row.keys() - self.window.ranks)
-        while len(self._inboxes) < len(away):
+        while len(self._inboxes) < len(away):  # only with messages: the inboxes for Put exist from the start
             self._inboxes.append(torch.empty_like(area, pin_memory=self.parameters.device.type == "cuda"))
         self._received = dict(zip(away, self._inboxes, strict=False))
         if self._engine and away:
             swap = self._engine.swap(area, self._received, step, self._staging.copied_out)
             self._transfers = {swap.done: lambda: self._nothing_from(away)}
-        if self._staging.at_once:
+        if self._staging.at_once:  # a copy from a GPU is still under way
             self._post_published()
 
     def _post_published(self) -> None:
@@ -149,8 +165,9 @@ class HostMemoryExchange(PartnerExchange):
 
     def _has_published(self, k: int) -> bool:
         """Return whether a partner on this node has published for this step. Raises RuntimeError if it has left."""
-        # `published` is read after `LEFT`, so that it is final
-        if self.window.counters(k)[LEFT] and (published := self.window.counters(k)[PUBLISHED]) < self.step:
+        has_left = self.window.counters(k)[LEFT]
+        published = self.window.counters(k)[PUBLISHED]  # read second, so that it is final if the partner has left
+        if has_left and published < self.step:
             raise RuntimeError(
                 f"learner {k} has left after {published} steps, but learner {self.learners.rank} continues with step "
                 f"{self.step + 1}: all must take the same number of steps. {UNEQUAL}"

@@ -105,14 +105,18 @@ class OneSidedMessages(MPIMessages):
             tag: The step.
         """
         swap_with = self._swap_in_place if self._inbox_window else self._swap_packets
-        jobs = [swap_with(rank, _bytes(outgoing[rank]), _bytes(inbox), tag) for rank, inbox in incoming.items()]
+        jobs = []
+        for rank, inbox in incoming.items():
+            jobs.append(swap_with(rank, _bytes(outgoing[rank]), _bytes(inbox), tag))
+
+        # The swaps take turns. One after the other, the learners of a ring could all wait for their next neighbor
         start = time.monotonic()
         while True:
-            jobs = [job for job in jobs if next(job, None) is not None]  # advances each job, and keeps the unfinished
+            jobs = _advance_each(jobs)
             if not jobs:
                 return
             yield self._pause(time.monotonic() - start)
-            self.poll()  # reading the window is no call that lets MPI write to it
+            self.poll()  # over TCP, a Put arrives only while its receiver is inside an MPI call
 
     def _pause(self, waited: float) -> float:
         """Return the seconds until the next poll of a swap that has taken `waited` seconds so far.
@@ -132,6 +136,8 @@ class OneSidedMessages(MPIMessages):
         """Swap large weights by the three steps of the module's docstring."""
         window = self._inbox_window
         assert window is not None
+
+        # 1. Tell the partner where to write. That also says that the last weights there have been read
         window.sync()
         own_offset = inbox.ctypes.data - window.memory.ctypes.data
         own_place = np.array([own_offset, len(inbox)], np.int64)
@@ -140,9 +146,11 @@ class OneSidedMessages(MPIMessages):
         if nbytes != len(weights):
             raise RuntimeError(f"learner {rank} expects {nbytes} bytes of weights, not {len(weights)}")
 
+        # 2. Write into the partner's inbox
         yield from window.put(weights, rank, offset)
         yield from window.flush(rank)
 
+        # 3. MPI does not tell the target of a Put that it is complete, so the partners tell each other
         yield from self._packets.swap(np.empty(0, np.uint8), rank, step)
         window.sync()
 
@@ -160,6 +168,16 @@ class OneSidedMessages(MPIMessages):
             window.free()
         self.inboxes = []  # a closed exchange may live on
         super().close()
+
+
+def _advance_each(jobs: list[Job]) -> list[Job]:
+    """Continue each job until it has to wait, and return those that have not ended."""
+    unfinished = []
+    for job in jobs:
+        pause = next(job, None)
+        if pause is not None:
+            unfinished.append(job)
+    return unfinished
 
 
 def _bytes(tensor: Tensor) -> np.ndarray:

@@ -14,6 +14,7 @@ Flush can take a round trip, so only every F-th packet is preceded by one:
     the sender gets that, and may put n + 2 into the cleared slot
 """
 
+import math
 from collections import Counter
 from collections.abc import Generator
 
@@ -63,7 +64,7 @@ class Packets:
         window = self.window
         number = self._swapped[rank]
         packet = _sealed(payload, step)
-        if number % (self._slots - 2) == 0:
+        if number % (self._slots - 2) == 0:  # every F-th packet
             yield from window.flush(rank)
         # At the end of the slot, so that the trailer has a fixed place
         offset = self._slot(self._rank, number).stop - len(packet)
@@ -73,7 +74,7 @@ class Packets:
         while not _is_whole(slot):
             yield MOVING
             window.sync()
-        window.memory[self._slot(rank, number + 2)] = 0
+        window.memory[self._slot(rank, number + 2)] = 0  # in a ring of F + 2 slots, that of packet n - F
         window.sync()
         self._swapped[rank] += 1
 
@@ -90,13 +91,17 @@ class Packets:
 
 
 def _packet_bytes(payload_bytes: int) -> int:
-    return -(-payload_bytes // 8) * 8 + TRAILER.itemsize
+    padded = 8 * math.ceil(payload_bytes / 8)  # aligns the trailer
+    return padded + TRAILER.itemsize
 
 
 def _sealed(payload: np.ndarray, step: int) -> np.ndarray:
-    packet = np.concatenate([payload, np.zeros(_packet_bytes(len(payload)) - len(payload), np.uint8)])
+    """Return a packet: the payload, padding, and the trailer."""
+    rest = np.zeros(_packet_bytes(len(payload)) - len(payload), np.uint8)
+    packet = np.concatenate([payload, rest])
     trailer = _trailer(packet)
-    trailer["step"], trailer["nbytes"] = step, len(payload)
+    trailer["step"] = step
+    trailer["nbytes"] = len(payload)
     trailer["seal"] = WHOLE - _sum_before_seal(packet)
     return packet
 

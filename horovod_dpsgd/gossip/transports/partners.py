@@ -23,7 +23,8 @@ _libm = ctypes.CDLL(None)  # Python and PyTorch have loaded it
 class Observer(Protocol):
     """Compares learner 0 with its partners, to find common mistakes.
 
-    rate: this learner's learning rate, which partners can read.
+    Attributes:
+        rate: This learner's learning rate, which partners can read.
     """
 
     rate: float
@@ -36,7 +37,8 @@ class Observer(Protocol):
 class PartnerExchange(Exchange):
     """An exchange in which a learner gets the weights of each partner.
 
-    observer: is given the partners' weights and learning rates on learner 0.
+    Attributes:
+        observer: Is given the partners' weights and learning rates on learner 0.
     """
 
     observer: Observer | None = None
@@ -91,7 +93,8 @@ class PartnerExchange(Exchange):
                 self._gpu.leave_out_non_finite(self._own, list(others.values()))
         for block in blocks.now():
             for k in sorted(others):
-                own, other = (flat[block.start : block.stop] for flat in (self._own, others[k]))
+                own = self._own[block.start : block.stop]
+                other = others[k][block.start : block.stop]
                 change = self._rounding.change(own, other, self._row[k], rank < k, block.start, is_in_place)
                 torch._foreach_add_(block.weights, as_types_of(block.weights, block.split(change)))
 
@@ -107,8 +110,9 @@ class PartnerExchange(Exchange):
         terms[self.learners.rank] = published
         ranks = sorted(terms)  # a fixed order of summation, so that learners with equal rows get bitwise equal weights
         shares = [self._row[k] for k in ranks]
+        is_mean_of_two_in_place = published is block.weights and shares == [0.5, 0.5]
         # Each thread has its own floating-point flags, and only this one's can be read
-        if published is block.weights and shares == [0.5, 0.5] and FE_INVALID and torch.get_num_threads() == 1:
+        if is_mean_of_two_in_place and FE_INVALID and torch.get_num_threads() == 1:
             if _halve_if_finite(block.weights, terms[ranks[0]], terms[ranks[1]]):
                 return
             terms[self.learners.rank] = as_types_of(published, block.of(self._own))  # the weights may be spoiled

@@ -57,6 +57,7 @@ class PutWindow:
         for start in range(0, len(data), PIECE_BYTES):
             yield from completion(lambda: self._in_flight(rank) < PIECES_IN_FLIGHT)
             piece = data[start : start + PIECE_BYTES]
+            # Unlike Put, Rput returns a request, which can be tested without blocking
             request = self._window.Rput(piece, rank, offset + start)
             self._requests[rank].append(request)
             self._unflushed[rank] = time.monotonic()

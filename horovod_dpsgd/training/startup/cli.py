@@ -45,8 +45,8 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     Args:
         description: The text that `--help` begins with.
         tasks: For each `task` name of the recipes, a callable that creates the `Task`. It receives the `Recipe`, and
-            whether this learner may download missing data, which one learner of each host does first. The random
-            state of Python, NumPy and PyTorch then follows from the run's seed, and is the same on all ranks.
+            a flag that says whether this rank may download missing data. One rank of each host is called first, with
+            the flag set. Before each call, Python, NumPy and PyTorch are seeded with the same seed on all ranks.
         recipe_folder: The folder in which `--recipe NAME` finds `NAME.yaml`.
         default_recipe: The recipe to use without `--recipe`.
     """
@@ -77,7 +77,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     with handling_signals:
         with _preparing(learners.fixed_group):
             trainer = prepare(args, recipe, tasks[recipe.task], learners, requests)
-        if trainer:
+        if trainer:  # None if the run to resume has already ended
             _train(trainer)
 
 
@@ -139,7 +139,8 @@ def _train(trainer: Trainer) -> None:
             print(messages.interruption(trainer.state, trainer.outcome()), flush=True)
         sys.exit(INTERRUPTED_STATUS)
     if trainer.coordinator.is_first:
-        print(messages.time_split(trainer.state, result), messages.summary(trainer.task, result), sep="\n", flush=True)
+        print(messages.time_split(trainer.state, result))
+        print(messages.summary(trainer.task, result), flush=True)
 
 
 def _configure_logging() -> None:
