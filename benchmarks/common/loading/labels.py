@@ -61,12 +61,20 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
         if len(items) > 1 and items <= counts.keys() and not NUMBER.fullmatch(name):
             raise DataError(f"{data}: the label {name} is a list of labels, but a sample must have exactly one class")
     if len(names) < 2 or len(names) > max(FEW, counts.total() // 2):
-        if 2 * len({item for name in names for item in _items(name, ",;| ")}) < len(names):
+        if 2 * len(_count_items(names, ",;| ")) < len(names):  # many combinations of a few words
             raise DataError(f"{data}: the {some} are lists of labels, but a sample must have exactly one class")
         raise DataError(
             f"{data}: {counts.total():,} training samples have {some}, "
             "but two or more classes of several samples are needed"
         )
+    _check_spellings(names, data)
+    if all(name.removeprefix("-").isdecimal() for name in names):
+        names.sort(key=int)
+    return tuple(names)
+
+
+def _check_spellings(names: list[str], data: object) -> None:
+    """Raise DataError if two of the names are spellings of one label."""
     spellings: dict[str, str] = {}
     for name in names:
         other = spellings.setdefault(_normalized(name), name)
@@ -75,7 +83,6 @@ def classes(counts: Counter[str], data: object) -> tuple[str, ...]:
             if other.casefold() != name.casefold():
                 pair = f"{other!a} and {name!a} are two spellings of one label"
             raise DataError(f"{data}: the labels {pair}: use one")
-    return tuple(sorted(names, key=int) if all(name.removeprefix("-").isdecimal() for name in names) else names)
 
 
 def class_warnings(counts: Counter[str]) -> Iterator[str]:
@@ -89,23 +96,57 @@ def doubts(counts: Counter[str]) -> Iterator[str]:
     names = sorted(counts, key=str.casefold)
     largest = max(counts.values())
     words = [name for name in names if not NUMBER.fullmatch(name)]
-    uses = Counter(item for name in words for item in _items(name, ",;|/+& "))
-    lists = [name for name in words if len(_items(name)) > 1 and any(uses[item] > 1 for item in _items(name))]
-    joined = {name: _items(name, "/+& ") for name in words}
-    lists += [name for name, items in joined.items() if len(items) > 1 and items <= counts.keys()]
-    abbreviated = [(a, b) for a, b in pairwise(words) if (a + b).isalpha() and b.casefold().startswith(a.casefold())]
-    suspects = {
-        "may mean a missing label (see data_options.missing_labels)": [n for n in words if n.lower() in MAYBE_MISSING],
-        "may be lists of labels": lists,
-        "may be spellings of one label": [name for pair in abbreviated for name in pair],
-        "are words among numeric labels": words if len(words) < len(names) else [],
-        "look like real-valued scores": names if _are_scores(names) else [],
-        "have very few samples": [name for name in names if 4 * counts[name] ** 2 < largest],
-        "may be files about the data set": [name for name in words if DOCUMENTATION.fullmatch(name)],
-    }
-    for reason, some in suspects.items():
-        if some:
-            yield f"these classes {reason}: {abridged([f'{name} ({counts[name]:,})' for name in some])}"
+    placeholders = [name for name in words if name.lower() in MAYBE_MISSING]
+    # The limit grows only with the root of the largest class, because real data sets have long tails
+    rare = [name for name in names if 4 * counts[name] ** 2 < largest]
+    file_names = [name for name in words if DOCUMENTATION.fullmatch(name)]
+
+    def doubt(reason: str, suspects: list[str]) -> Iterator[str]:
+        if suspects:
+            with_counts = [f"{name} ({counts[name]:,})" for name in suspects]
+            yield f"these classes {reason}: {abridged(with_counts)}"
+
+    yield from doubt("may mean a missing label (see data_options.missing_labels)", placeholders)
+    yield from doubt("may be lists of labels", _possible_lists(words, set(names)))
+    yield from doubt("may be spellings of one label", _possible_abbreviations(words))
+    if len(words) < len(names):
+        yield from doubt("are words among numeric labels", words)
+    if _are_scores(names):
+        yield from doubt("look like real-valued scores", names)
+    yield from doubt("have very few samples", rare)
+    yield from doubt("may be files about the data set", file_names)
+
+
+def _possible_lists(words: list[str], names: set[str]) -> list[str]:
+    """Return the labels that seem to combine several others."""
+    lists = []
+    uses = _count_items(words, ",;|/+& ")
+    for name in words:  # "cat,dog", if another label has "cat" or "dog" in it
+        items = _items(name)
+        if len(items) > 1 and any(uses[item] > 1 for item in items):
+            lists.append(name)
+    for name in words:  # ordinary names such as "Sci/Tech" have these separators too, so each item must be a class
+        items = _items(name, "/+& ")
+        if len(items) > 1 and items <= names:
+            lists.append(name)
+    return lists
+
+
+def _possible_abbreviations(words: list[str]) -> list[str]:
+    """Return the neighbors in a sorted list of which one begins with the other, such as "pos" and "positive"."""
+    found = []
+    for short, long in pairwise(words):
+        if (short + long).isalpha() and long.casefold().startswith(short.casefold()):
+            found += [short, long]
+    return found
+
+
+def _count_items(names: list[str], separators: str) -> Counter[str]:
+    """Return in how many of the names each item occurs."""
+    uses: Counter[str] = Counter()
+    for name in names:
+        uses.update(_items(name, separators))
+    return uses
 
 
 def _are_scores(names: list[str]) -> bool:

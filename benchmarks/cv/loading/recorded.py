@@ -112,8 +112,7 @@ class _Whereabouts(NamedTuple):
     replaced: np.ndarray
 
     def select(self, which: np.ndarray) -> _Whereabouts:
-        masks = (mask[which] for mask in (self.usable, self.relabelled, self.replaced))
-        return _Whereabouts(self.images.select(which), *masks)
+        return _Whereabouts(self.images.select(which), self.usable[which], self.relabelled[which], self.replaced[which])
 
 
 def _restore(record: DataRecord, root: Path, search: Callable[[], list[ImageFiles]]) -> list[ImageFiles]:
@@ -175,6 +174,7 @@ def _present_digests(images: ImageFiles) -> np.ndarray:
     """Return the recorded digests, with those of the files that now have other contents replaced."""
     digests = images.digests.copy()
     known = np.flatnonzero(digests != UNKNOWN)
+    # Read a few files first, and all of them only if one has changed
     for samples in (known[spread(len(known), CHECKED)], known):
         for sample in samples.tolist():
             digests[sample] = file_digest(images.path(sample)) or images.digests[sample]
@@ -198,24 +198,30 @@ def _locate(
     recorded = Samples.of(record)
     found = joined(train, heldout)
     if are_complete(record.train.digests) and not are_complete(train.digests):
-        found = found.with_digests()
+        found = found.with_digests()  # a renamed image can only be recognized by its contents
     present = found.as_samples(first_heldout=len(train.files))
     if are_renamed(record.classes, found.classes):
         images = replace(images, classes=found.classes)  # the task warns of that
 
+    # An intact image keeps its file. The others are sought among the files that remain
     is_intact = in_place & (images.digests == recorded.digests)
     sought = np.flatnonzero(~is_intact)
     free = present.select(~np.isin(present.names, recorded.names[is_intact]))
     changes = Changes(recorded.select(sought), free, are_splits_given=not record.has_own_split)
-    matched = sought[~changes.gone]
-    matches = free.select(changes.match[~changes.gone])
+    matched = sought[~changes.gone]  # indices of recorded images
+    matches = free.select(changes.match[~changes.gone])  # the present image for each of them
 
-    files = images.files.astype(np.result_type(images.files, matches.names))
+    files = images.files.astype(np.result_type(images.files, matches.names))  # or NumPy would truncate longer paths
     files[matched] = matches.names
+
+    # An image that was edited or moved is still the same sample. If both have happened, it may be another image
+    is_same_sample = ~changes.gone & (in_place[sought] | ~changes.replaced)
     usable = is_intact.copy()
-    usable[sought] = ~changes.gone & ~changes.relabelled & (in_place[sought] | ~changes.replaced)
+    usable[sought] = is_same_sample & ~changes.relabelled
     relabelled = np.zeros_like(usable)
     relabelled[sought] = changes.relabelled
+
+    # A path with new contents does not count as replaced if the old contents were found under another name
     has_same_contents = matched[matches.digests == recorded.digests[matched]]
     replaced = in_place & ~is_intact
     replaced[has_same_contents] = False
@@ -226,7 +232,9 @@ def _locate(
 def _usable_images(recorded: ImageFiles, now: _Whereabouts, name: str) -> ImageFiles:
     """Return what is left of one part, with remarks for the user."""
     total = len(recorded.files)
-    replaced = total * now.replaced.sum() / max(np.count_nonzero(recorded.digests), 1)  # only some may have been read
+    # Only some images may have been read, so extrapolate from those
+    read = max(np.count_nonzero(recorded.digests), 1)
+    replaced = total * now.replaced.sum() / read
     remarks = tuple(_remarks(recorded, now, name))
     if replaced:
         remarks += (f"warning: about {replaced / total:.0%} of the {name} images have other contents than at first",)

@@ -87,40 +87,58 @@ class WriterRole:
     def note_step(self, training: dict[int, Peer]) -> None:
         """Call it after a step, with the other training learners by place."""
         own = self._network.status
-        # If this learner has resumed the job from a later checkpoint, others must catch up before they can write
-        statuses = [own, *(peer.status for peer in training.values() if peer.status.step >= own.resumed)]
+        statuses = [own]
+        for peer in training.values():
+            # If this learner has resumed the job from a later checkpoint, others must catch up before they can write
+            if peer.status.step >= own.resumed:
+                statuses.append(peer.status)
         self._others = training
         self._members = [Candidate.of(status) for status in statuses]
         self._quorum = 1  # after a step the quorum is that of the links, which `Lifecycle` waits for
         self._partners.update(status.born for status in statuses)
-        if self._is_writing:
+        self._end_writing()
+
+    def _end_writing(self) -> None:
+        """Settle what the script has written, or has left to others, between the last two steps."""
+        if self._is_writing:  # the script has reached another step, so its writing has succeeded
             self._clear_error()
+        # The last `averaged()` block may turn out to be the job's result, so follow it until its writer confirms it
         if self._has_averaged and self._pending:
             self._earlier_pending = self._pending
         unconfirmed = self._unconfirmed(self._earlier_pending)
         self._earlier_pending = {index: writer for index, writer in unconfirmed.items() if writer}
         self._pending = {}
-        self._has_averaged = self._is_writing = False
+        self._has_averaged = False
+        self._is_writing = False
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
         """Call it after a mean of the weights, and after the means of numbers that follow before the next step."""
         self._members = members
         self._quorum = self._network.options.quorum
         self._others = self._network.training()
-        self._has_averaged |= is_of_weights and not self._network.saving_what
+        if is_of_weights and not self._network.saving_what:  # the library's own saves do not count
+            self._has_averaged = True
 
     def decide(self, may_write: bool = True) -> bool:
-        """Apply the rule to the last step or mean, and the learners that are linked now. Returns the own role."""
+        """Apply the rule to the last step or mean, and the present links. Return whether this one is first."""
         network = self._network
-        places = {member.place for member in self._members}
-        with network.changed:
-            linked = [peer.status for peer in network.peers.values() if peer.status.born in self._partners]
-        absent = [Candidate.of(each) for each in linked if each.place not in places and each.stage >= Stage.TRAINING]
-        place = choose_writer(self._members, absent, self._quorum)
+        place = choose_writer(self._members, self._absent(), self._quorum)
         self._first = None if place is None else self._others.get(place)
         is_first = may_write and place == network.status.place and network.status.stage >= Stage.TRAINING
         network.note(is_first=is_first)
         return is_first
+
+    def _absent(self) -> list[Candidate]:
+        """Return the former partners that are still linked, but took no part in the last step or mean."""
+        with self._network.changed:
+            linked = [peer.status for peer in self._network.peers.values()]
+        places = {member.place for member in self._members}
+        absent = []
+        for status in linked:
+            was_partner = status.born in self._partners
+            if was_partner and status.stage >= Stage.TRAINING and status.place not in places:
+                absent.append(Candidate.of(status))
+        return absent
 
     def note_read(self, is_first: bool) -> None:
         """Call it when the script reads `is_first`. The library repeats its own saves, so those reads do not count."""
@@ -153,13 +171,20 @@ class WriterRole:
 
     def _unconfirmed(self, writes: PendingWrites) -> PendingWrites:
         """Return the writes whose writer has not reached its next mean, its next step or its end."""
-        current = {index: writer and self._reconnected(writer) for index, writer in writes.items()}
-        return {index: writer for index, writer in current.items() if not _has_passed(writer, index)}
+        unconfirmed: PendingWrites = {}
+        for index, writer in writes.items():
+            current = self._reconnected(writer) if writer else None
+            if not _has_passed(current, index):
+                unconfirmed[index] = current
+        return unconfirmed
 
     def _reconnected(self, peer: Peer) -> Peer:
         """Return the new `Peer` of a learner that has reconnected, or else `peer`."""
         with self._network.changed:
-            return next((new for new in self._network.peers.values() if new.status.born == peer.status.born), peer)
+            for new in self._network.peers.values():
+                if new.status.born == peer.status.born:
+                    return new
+        return peer
 
     def note_error(self, error: BaseException) -> bool:
         """Tell the job if the script has raised `error` in writing. Returns whether the previous writer did so too."""

@@ -34,15 +34,20 @@ class DataState:
 
     def __init__(self, data: Any) -> None:
         self._data = data
-        self._kept: list[str] = []
+        self._kept: list[str] = []  # the entries that the last load has left alone, for the warning
         self.may_warn = True
         self._at_start = self.checksums()
-        self.positions: set[Any] = set()
+        self.positions: set[Any] = set()  # the keys of the entries that change while the data are read
         _data_states.add(self)
 
     def _entries(self) -> dict[Any, Any]:
-        state = {} if isinstance(self._data, DataLoader) else self._data.state_dict()
-        return state if isinstance(state, dict) else {None: state}
+        """Return the state as a dictionary. A state of any other type becomes a single entry with the key None."""
+        if isinstance(self._data, DataLoader):
+            return {}
+        state = self._data.state_dict()
+        if isinstance(state, dict):
+            return state
+        return {None: state}
 
     def checksums(self) -> dict[Any, int]:
         """Return a checksum of each entry that can be sent."""
@@ -55,7 +60,8 @@ class DataState:
 
     def state_dict(self) -> dict[str, Any]:
         shared = self.checksums().keys() - self.positions
-        return {"entries": {k: v for k, v in self._entries().items() if k in shared}, "at_start": self._at_start}
+        entries = {key: value for key, value in self._entries().items() if key in shared}
+        return {"entries": entries, "at_start": self._at_start}
 
     def load_state_dict(self, state: dict[str, Any] | None) -> None:
         """Restore the saved state.
@@ -63,12 +69,23 @@ class DataState:
         Args:
             state: None in the checkpoints of earlier versions.
         """
-        entries, at_start = (state["entries"], state["at_start"]) if state else ({}, {})
+        shared = {}
+        if state:
+            for key, value in state["entries"].items():
+                # An entry that differed from the beginning, such as a rank, belongs to the sender alone
+                if state["at_start"].get(key) == self._at_start.get(key):
+                    shared[key] = value
+
         own = self._entries()
-        shared = {k: v for k, v in entries.items() if at_start.get(k) == self._at_start.get(k)}
-        if shared:
-            self._data.load_state_dict(shared.get(None, own | shared))
-        self._kept = ["position"] if isinstance(self._data, DataLoader) else [str(k) for k in own if k not in shared]
+        if None in shared:  # the state is not a dictionary
+            self._data.load_state_dict(shared[None])
+        elif shared:
+            self._data.load_state_dict(own | shared)
+
+        if isinstance(self._data, DataLoader):
+            self._kept = ["position"]
+        else:
+            self._kept = [str(key) for key in own if key not in shared]
 
     def warn(self) -> None:
         if self._kept and self.may_warn:
@@ -92,14 +109,16 @@ def reading_data() -> Iterator[None]:
     finally:
         for state, checksums in before.items():
             state.may_warn = False
-            state.positions |= {key for key, _ in state.checksums().items() ^ checksums.items()}
+            changed = state.checksums().items() ^ checksums.items()  # includes added and removed entries
+            state.positions.update(key for key, _ in changed)
 
 
 def tensors_in(state: Any, keys: Keys = ()) -> Iterator[tuple[Keys, Tensor]]:
     if isinstance(state, Tensor):
         yield keys, state
     elif isinstance(state, dict | list | tuple):
-        for key, value in state.items() if isinstance(state, dict) else enumerate(state):
+        items = state.items() if isinstance(state, dict) else enumerate(state)
+        for key, value in items:
             yield from tensors_in(value, (*keys, key))
 
 
@@ -119,13 +138,23 @@ def load(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:
         on_gpu: The tensors that were on a GPU when they were saved. It decides for those that the object has yet to
             make.
     """
-    if isinstance(thing, nn.Module) and has_shards(own := thing.state_dict()):
+    own = thing.state_dict() if isinstance(thing, nn.Module) else {}
+    if has_shards(own):
         state = sharded_for(own, state)
-    elif gpu.type != "cpu" and (tensors := dict(tensors_in(state))):
-        devices = dict.fromkeys(on_gpu, gpu) | {keys: t.device for keys, t in tensors_in(thing.state_dict())}
-        for keys, t in tensors.items():
-            t.data = t.to(devices.get(keys, t.device))
+    elif gpu.type != "cpu":
+        _move_to_devices_of(thing, state, on_gpu, gpu)
     thing.load_state_dict(state)
+
+
+def _move_to_devices_of(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:
+    tensors = dict(tensors_in(state))
+    if not tensors:
+        return
+    devices = dict.fromkeys(on_gpu, gpu)
+    for keys, own in tensors_in(thing.state_dict()):
+        devices[keys] = own.device
+    for keys, tensor in tensors.items():
+        tensor.data = tensor.to(devices.get(keys, tensor.device))  # in place, because it may be inside a tuple
 
 
 def pack_json(values: object) -> Tensor:
