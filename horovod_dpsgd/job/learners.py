@@ -38,8 +38,8 @@ _subgroups: dict[tuple[Group, str], Learners] = {}  # by the whole group and a n
 class Learners(Placement):
     """The ranks of a job, as `init()` returns them, with collective calls for metrics and other small values.
 
-    Despite the class's name, `rank`, `size` and the collective calls count ranks (processes). The two are the same
-    unless `ranks_per_learner` or `mesh` groups several ranks into one learner.
+    Despite the class's name, `rank`, `size` and the collective calls count ranks (processes). Each rank is one
+    learner, unless `ranks_per_learner` or `mesh` groups several ranks into one.
 
     Attributes:
         group: Their connection. Its messages cannot be confused with Horovod's or the user's.
@@ -72,7 +72,7 @@ class Learners(Placement):
 
     @property
     def fixed_group(self) -> Learners:
-        """The ranks that cannot leave, for calls that need an answer from each. If elastic: this rank's."""
+        """The ranks that cannot leave, for calls that need an answer from each. If elastic: this learner's."""
         return self
 
     def among(self, ranks: Sequence[int]) -> Learners:

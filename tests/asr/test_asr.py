@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shutil
 from pathlib import Path
 
 import numpy as np
@@ -297,3 +298,16 @@ def test_every_recipe_of_an_acoustic_model_makes_a_task(name, monkeypatch):
     task = SpeechTask(read)
     assert task.samples >= read.batch_size
     assert task.data == "synthetic speech"
+
+
+@pytest.mark.parametrize("part", ["train", "heldout"])
+def test_the_checksum_that_hosts_compare_follows_the_frames_and_not_their_folder(tmp_path, part):
+    def checksum(folder):
+        return SpeechTask(recipe(tmp_path / folder)).checksum_of_contents()
+
+    write_prepared(tmp_path / "first", lengths=(64,))
+    shutil.copytree(tmp_path / "first", tmp_path / "copy")
+    assert checksum("copy") == checksum("first")
+    with (tmp_path / "copy" / part / "frames-0000.bin").open("r+b") as frames:
+        frames.write(np.float32(123).tobytes())
+    assert checksum("copy") != checksum("first")

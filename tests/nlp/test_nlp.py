@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import math
+import shutil
 import sys
 from pathlib import Path
 
@@ -388,3 +389,13 @@ def test_prepare_tokenizes_beforehand(text, monkeypatch, capsys):
         prepare.main()
     assert ended.value.code == 2
     assert "prepare.py: error: data_options.heldout" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("name", ["train.txt", "valid.txt"])
+def test_the_checksum_that_hosts_compare_follows_the_text_and_not_its_folder(text, name):
+    original = task("text", text).checksum_of_contents()
+    copy = shutil.copytree(text, text.with_name("copy"))
+    assert task("text", copy).checksum_of_contents() == original
+    reordered = reversed((copy / name).read_text().splitlines(keepends=True))
+    (copy / name).write_text("".join(reordered))
+    assert task("text", copy).checksum_of_contents() != original

@@ -66,3 +66,11 @@ def test_what_does_not_fit_is_one_line(task, tmp_path):
     assert "not enough for a passage of 4" in error_line(DataError, task)
     (tmp_path / "passages/valid/ship.txt").unlink()
     assert "train has ship.txt, whale.txt; valid has whale.txt" in error_line(DataError, task)
+
+
+def test_the_checksum_that_hosts_compare_follows_the_text(task, tmp_path):
+    original = task().checksum_of_contents()
+    assert task().checksum_of_contents() == original
+    file = tmp_path / "passages/valid/ship.txt"
+    file.write_text(file.read_text().replace("ship", "whale", 1))
+    assert task().checksum_of_contents() != original

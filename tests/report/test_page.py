@@ -153,7 +153,7 @@ def test_learners_staleness_settings_environment_and_runs_are_those_of_the_runs(
     assert ["batch_size", "2000"] in settings[5:] and ["lr", "1"] in settings[5:]
     by_heading = {row[0]: row[1] for row in read.rows("environment")}
     assert by_heading["machine"] == "one"
-    assert by_heading["hosts (learners on each)"] == "a (2), b (1)"
+    assert by_heading["hosts (ranks on each)"] == "a (2), b (1)"
     assert by_heading["torch"] == "2.0 (3 of 5 runs) 2.1 (1 of 5 runs) 2.2 (1 of 5 runs)"
     assert ["d2", "DPSGD, complete", "2", "diverged at step 40", "50", "–", "–"] in read.rows("runs")
 

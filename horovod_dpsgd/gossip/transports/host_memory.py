@@ -165,13 +165,13 @@ class HostMemoryExchange(PartnerExchange):
 
     def _has_published(self, k: int) -> bool:
         """Return whether a partner on this node has published for this step. Raises RuntimeError if it has left."""
-        has_left = self.window.counters(k)[LEFT]
-        published = self.window.counters(k)[PUBLISHED]  # read second, so that it is final if the partner has left
-        if has_left and published < self.step:
-            raise RuntimeError(
-                f"learner {k} has left after {published} steps, but learner {self.learners.rank} continues with step "
-                f"{self.step + 1}: all must take the same number of steps. {UNEQUAL}"
-            )
+        if self.window.counters(k)[LEFT]:
+            published = self.window.counters(k)[PUBLISHED]  # read again after `LEFT`, so that it is final
+            if published < self.step:
+                raise RuntimeError(
+                    f"learner {k} has left after {published} steps, but learner {self.learners.rank} continues with "
+                    f"step {self.step + 1}: all must take the same number of steps. {UNEQUAL}"
+                )
         return self.window.has_reached(k, PUBLISHED, self.step)
 
     def _has_mixed(self, k: int, step: int) -> bool:

@@ -1,5 +1,8 @@
 """TF32 under both of PyTorch's interfaces, and what a run says about `--amp`."""
 
+import platform
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -62,3 +65,27 @@ def test_a_recurrent_layer_that_trains_in_float16_is_named_once(dtype):
     for _ in range(2):
         layer.train()(inputs)
     assert ["GRU in float16" in line for line in lines] == [True] * (dtype == torch.float16)
+
+
+LSTM_UNDER_AUTOCAST = """
+import torch
+from horovod_dpsgd.training.startup import kernels
+
+lstm = torch.nn.LSTM(4, 4)
+frames = torch.randn(3, 2, 4)
+exact, _ = lstm(frames)
+random_state = torch.get_rng_state()
+kernels.check_recurrent_layers(lstm, print)
+assert torch.equal(torch.get_rng_state(), random_state)
+with torch.autocast("cpu", torch.bfloat16):
+    rounded, _ = lstm(frames)
+rounded.sum().backward()
+torch.testing.assert_close(rounded.float(), exact, atol=0.02, rtol=0)
+"""
+
+
+@pytest.mark.costly
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="AVX2 is an instruction set of x86")
+def test_an_lstm_trains_with_amp_on_a_cpu_without_avx512(monkeypatch):
+    monkeypatch.setenv("ONEDNN_MAX_CPU_ISA", "AVX2")  # oneDNN reads it only once, so this needs a new process
+    subprocess.run([sys.executable, "-c", LSTM_UNDER_AUTOCAST], check=True)
