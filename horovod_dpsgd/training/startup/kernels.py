@@ -62,7 +62,7 @@ def check_recurrent_layers(model: nn.Module, warn: Callable[[str], None]) -> Non
     has_lstm_on_cpu = any(isinstance(layer, nn.LSTM) and next(layer.parameters()).is_cpu for layer in model.modules())
     if has_lstm_on_cpu and not _can_autocast_lstm_on_cpu():
         torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
-        warn("oneDNN cannot run an LSTM in bfloat16 on this CPU, so it is turned off: training is faster without --amp")
+        warn("oneDNN cannot run an LSTM in bfloat16 on this CPU, so it is turned off: --amp may slow training down")
     _watch_for_float16(model, warn)
 
 
