@@ -2,8 +2,8 @@
 
 import math
 import shlex
-from collections.abc import Iterable, Iterator
-from functools import cached_property
+from collections.abc import Callable, Iterable, Iterator
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, Literal
 
@@ -37,6 +37,7 @@ from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score
 from horovod_dpsgd.training.recorded_task import ChecksummedTask
+from horovod_dpsgd.training.shardable_task import ModelSize, ShardableTask
 from horovod_dpsgd.training.storage import trained_tokens
 from horovod_dpsgd.training.storage.data_record import DataRecord, digest
 
@@ -89,7 +90,7 @@ class DataOptions(Options):
         return named
 
 
-class LanguageTask(ChecksummedTask):
+class LanguageTask(ShardableTask, ChecksummedTask):
     """Predict every token of a block but the first from those before it. A batch is (tokens [B, block_size],).
 
     Samples are non-overlapping blocks of `block_size` tokens. Tokens left over at the end of the text are not used.
@@ -111,6 +112,7 @@ class LanguageTask(ChecksummedTask):
     tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
     own_network: OwnLanguageModel | None = None
     maker: models.Maker
+    _size_of_model: Callable[[], ModelSize] | None = None  # None for a network of the user's
     largest_token: int | None = None  # that occurs in the text
     token_counts: np.ndarray | None = None  # in the training text
     balancing_weight = 0.0  # the factor of the experts' balancing loss; `make_model` sets it
@@ -337,6 +339,10 @@ class LanguageTask(ChecksummedTask):
             vocabulary = self.largest_token + 1
         options = models.with_tokens_of(recipe.stored_run, recipe.model_options)
         self.maker = models.find(recipe.model, vocabulary, positions, options, may_fetch, self._added_tokens())
+        self._size_of_model = partial(models.size_of, recipe.model, vocabulary, positions, options)
+
+    def estimate_model_size(self) -> ModelSize | None:
+        return self._size_of_model() if self._size_of_model else None
 
     def _added_tokens(self) -> list[int]:
         """Return the special and added tokens of the training text, for LoRA to train those that never were."""
