@@ -1,5 +1,6 @@
 """Supply the data, model and loss of the paper's speech experiments, which classify each frame by its tied state."""
 
+import hashlib
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, Literal
@@ -19,9 +20,11 @@ from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets, merge_counts
 from benchmarks.common import interim
 from benchmarks.common.options import Options, parse
 from benchmarks.common.own_network import OwnNetwork
+from benchmarks.common.wording import say_nothing
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training import Batch, Recipe, Score, Task
+from horovod_dpsgd.training import Batch, Recipe, Score
+from horovod_dpsgd.training.recorded_task import ChecksummedTask
 from horovod_dpsgd.training.storage.data_record import DataRecord, Part
 
 EVALUATION_LOGITS = {"cpu": 2**23, "cuda": 2**27}  # in a held-out batch: 32 MB, 512 MB
@@ -30,6 +33,7 @@ SYNTHETIC_STATES = 5_000  # unless the recipe sets model_options.states
 SYNTHETIC_SAMPLES = {"swb300": 4_000_000, "swb2000": 30_000_000}  # Section 4.2; other tasks have 50,000
 HOURS = {"swb300": 300, "swb2000": 2000}  # Section 4.2
 SYNTHETIC_HELDOUT = 200
+COMPARED = 1000  # sub-sequences of each part that hosts read to compare their data
 
 
 class DataOptions(Options):
@@ -69,7 +73,7 @@ def own_network(recipe: Recipe, input: int, states: int) -> OwnNetwork:
     return OwnNetwork(recipe, sizes, torch.zeros(frames, input), (frames, states), outputs="states")
 
 
-class SpeechTask(Task):
+class SpeechTask(ChecksummedTask):
     """Classify each frame of speech by its tied state.
 
     A sample is a sub-sequence of frames, and a batch has frames [B, T, D] and states [B, T]. Loss and error are means
@@ -106,7 +110,7 @@ class SpeechTask(Task):
             self._load_prepared(split)
         self.samples = len(self.train)
 
-        remark = say if may_fetch else lambda _line: None
+        remark = say if may_fetch else say_nothing
         if "unbounded_evaluations" not in recipe.legacy:
             limit = self.options.interim_samples
             self.interim_samples = interim.size(recipe, limit, len(self.chosen_heldout), "sub-sequences", remark)
@@ -127,6 +131,18 @@ class SpeechTask(Task):
         train = Part("train", manifest.data, no_names, no_labels, prepared.digests("train"))
         heldout = Part(manifest.heldout_split, manifest.data, no_names, no_labels, prepared.digests("heldout"))
         DataRecord((), train, heldout).save(folder)
+
+    def checksum_of_contents(self) -> str:
+        """Cover everything that the data were prepared from, but only some of the frames, which may fill a terabyte."""
+        if not self.prepared:
+            return ""
+        checksum = hashlib.sha256()
+        for name, part in (("train", self.train), (self.prepared.scored, self.heldout)):
+            checksum.update(self.prepared.manifest.parts[name].inputs.encode())
+            frames, states = part.take(interim.evenly_spread(COMPARED, len(part)))
+            checksum.update(frames.tobytes())
+            checksum.update(states.tobytes())
+        return checksum.hexdigest()
 
     # ---- loading ----
 
@@ -250,19 +266,9 @@ class SpeechTask(Task):
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         batch_size = max(1, EVALUATION_LOGITS[self.recipe.device] // (self.options.unroll * self.classes))
-        if part == "train":
-            source = self.train
-            samples = np.arange(self.samples)
-            batch_size = min(batch_size, self.recipe.samples_at_once(shards))  # gradients need more memory
-        else:
-            source = self.heldout
-            samples = self.chosen_heldout
-        if part == "interim":
-            samples = samples[interim.evenly_spread(self.interim_samples, len(samples))]
-
-        local = samples[shard::shards]
-        for start in range(0, len(local), batch_size):
-            frames, states = source.take(local[start : start + batch_size])
+        source = self.train if part == "train" else self.heldout
+        for indices in interim.shard_indices(self, self.recipe, self.chosen_heldout, part, shard, shards, batch_size):
+            frames, states = source.take(indices)
             yield self._batch(frames, states)
 
     def _batch(self, frames: np.ndarray, states: np.ndarray) -> Batch:

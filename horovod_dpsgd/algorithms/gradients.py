@@ -60,6 +60,8 @@ class Gradients(ABC):
 
     def compression(self, step: int) -> float:
         """Return by which factor the gradients of a step are compressed."""
+        if self.algorithm.settings.rounds_gradients:
+            return self.algorithm.parameters.dtype.itemsize / 2
         return 1.0
 
     def close(self) -> None:
@@ -109,6 +111,9 @@ class AfterBackward(Gradients):
         # The gradients are now equal everywhere. If they are not finite, nobody takes the update.
         gradients = (p.grad for p in self.algorithm.held_parameters() if p.grad is not None)
         return all(bool(gradient.to_dense().isfinite().all()) for gradient in gradients)
+
+    def compression(self, step: int) -> float:
+        return 1.0  # a script's `compression` applies only to weights
 
     def close(self) -> None:
         self._group.free()
