@@ -344,7 +344,7 @@ def _check_same_memory_formats(parameters: FlatParameters, learners: Learners) -
     for rank, other in enumerate(gathered):
         for (name, shape), strides in gathered[0].items():
             if other.get((name, shape), strides) != strides:
-                raise ModelError(f"learners 0 and {rank} must use the same memory format for {name}")
+                raise ModelError(f"ranks 0 and {rank} must use the same memory format for {name}")
 
 
 def _check_same_model(model: dict[str, Any], saved: dict[str, Any]) -> None:
@@ -401,7 +401,7 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
     layouts, checksums = zip(*learners.gather((own_layout, own_checksums)), strict=True)
     for rank, other in enumerate(layouts):
         if other != layouts[0]:
-            raise ModelError(f"the model of learner {rank} differs from learner 0's in parameter names or shapes")
+            raise ModelError(f"the model of rank {rank} differs from rank 0's in parameter names or shapes")
 
     for name, tensor in tensors.items():
         is_equal = name in own_checksums and all(other[name] == own_checksums[name] for other in checksums)

@@ -129,7 +129,7 @@ def found_in(model: nn.Module, learners: int) -> list[DistributedDataParallel]:
     for module in modules:
         size = distributed.get_world_size(module.process_group)
         if size != learners and not processes.is_elastic():  # there each learner has a process group of its own
-            raise ValueError(f"DistributedDataParallel has {size} of {learners} learners: give it all of them")
+            raise ValueError(f"DistributedDataParallel has {size} of {learners} ranks: give it all of them")
     return modules
 
 

@@ -34,13 +34,15 @@ def make_mesh(recipe: Recipe, job: Learners) -> DeviceMesh:
     device = torch.empty(0, device=recipe.device).device
     if device.type == "cuda" and not can_use_nccl(job.group, device):
         raise MachineError("shard_model needs NCCL, and a GPU for each rank")
-    process_group.ensure_default(job, device)
+    # Under MPI the default group then has no NCCL, which need not be able to connect hosts that only gossip.
+    process_group.ensure_default(job, torch.device("cpu"))
+    backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
     timeout = timedelta(seconds=recipe.stall_timeout) or process_groups.TIMEOUT
     ranks = torch.tensor(members(recipe, job.node_of))  # a row for each learner
-    within, _ = distributed.new_subgroups_by_enumeration(ranks.tolist(), timeout)
+    within, _ = distributed.new_subgroups_by_enumeration(ranks.tolist(), timeout, backend)
     if recipe.algo != SSGD.name or len(ranks) == 1:
         return DeviceMesh.from_group(within, device.type)
-    between, _ = distributed.new_subgroups_by_enumeration(ranks.T.tolist(), timeout)
+    between, _ = distributed.new_subgroups_by_enumeration(ranks.T.tolist(), timeout, backend)
     return DeviceMesh.from_group([between, within], device.type, ranks, mesh_dim_names=("replicate", "shard"))
 
 

@@ -104,7 +104,7 @@ WRONG = [
         "--recipe nonesuch",
         "recipe 'nonesuch' cannot be read (No such file or directory); known here: ",
     ),
-    (speed, "--accumulate 3", "accumulate 3 does not divide the 16 samples of a learner"),
+    (speed, "--accumulate 3", "accumulate 3 does not divide the 16 samples of a rank"),
 ]
 
 

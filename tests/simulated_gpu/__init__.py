@@ -14,7 +14,7 @@ It says nothing about speed, about NCCL's own memory, or about what happens insi
     cd tests && python -m simulated_gpu torchrun --standalone --nproc-per-node 2 -m simulated_gpu.kernels train.py
 
 SIMULATED_GPUS sets the number of GPUs of a host; the default is 4. A process that opens a second one is aborted.
-Copies and NCCL's messages above SIMULATED_LARGEST_COPY and SIMULATED_LARGEST_MESSAGE (in MiB, default 16) move no data.
+Copies and NCCL's messages above SIMULATED_LARGEST_COPY and SIMULATED_LARGEST_MESSAGE bytes (16 MiB) move no data.
 """
 
 from __future__ import annotations

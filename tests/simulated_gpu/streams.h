@@ -22,8 +22,8 @@ void wait_for_all_streams();
 
 // Larger copies and messages are ordered and counted, but move no data: such tensors then take no real memory.
 inline size_t size_limit(const char* variable) {
-  const char* mebibytes = getenv(variable);
-  return size_t(mebibytes ? atoi(mebibytes) : 16) << 20;
+  const char* bytes = getenv(variable);
+  return bytes ? atof(bytes) : 16 << 20;
 }
 inline size_t largest_copy() {
   static size_t limit = size_limit("SIMULATED_LARGEST_COPY");

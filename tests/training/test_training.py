@@ -103,7 +103,7 @@ def test_a_run_is_resumed_by_its_own_recipe_and_by_no_other(mpirun, tmp_path):
     more = mpirun(3, TRAIN, "--max-steps", 6, "--output", tmp_path, "--resume", status=2)
     assert "is not divisible" in more.stderr
     more = mpirun(4, TRAIN, "--max-steps", 6, "--output", tmp_path, "--resume", status=2)
-    assert "saved by 2 learners, but this job has 4" in more.stderr
+    assert "saved by 2 ranks, but this job has 4" in more.stderr
     mpirun(2, TRAIN, "--max-steps", 6, "--output", tmp_path, "--resume")
     ended = result(tmp_path)
     assert (ended["steps"], ended["topology"], ended["lr"], ended["seed"]) == (6, "ring", 0.3, 5)

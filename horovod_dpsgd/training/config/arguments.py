@@ -67,7 +67,7 @@ def parser(
 
     add = p.add_argument_group("optimization").add_argument
     add("--optimizer", choices=OPTIMIZERS, help="the optimizer of each learner")
-    add("--batch-size", type=int, metavar="N", help="global batch size, summed over all learners")
+    add("--batch-size", type=int, metavar="N", help="global batch size, summed over all ranks")
     add("--lr", type=float, help="peak learning rate")
     add("--lr-scale", metavar="Kx", help="--lr as a multiple of base_lr (default: linear scaling)")
     add("--warmup", type=int, metavar="STEPS", help="length of the learning rate's linear warm-up")
@@ -80,7 +80,7 @@ def parser(
     add("--amp", action="store_true", default=None, help="mixed precision: bfloat16 autocast")
     add("--slow-learner", metavar="RANK:FACTOR", help="make one learner a straggler")
     add("--jitter", type=float, metavar="SIGMA", help="mean random delay, relative to the compute time")
-    add("--stall-timeout", type=float, metavar="SECONDS", help="abort if a learner waits this long")
+    add("--stall-timeout", type=float, metavar="SECONDS", help="abort if a rank waits this long")
 
     add = p.add_argument_group("logging and checkpoints").add_argument
     add("--output", type=Path, metavar="DIR", help="the run folder (default: runs/TASK-ALGO-TIME)")
@@ -95,7 +95,7 @@ def parser(
     add(
         "--resume-average",
         action="store_true",
-        help="with --resume: if the number of learners has changed, start all from the mean of the saved ones",
+        help="with --resume: if the number of ranks has changed, start all from the mean of the saved ones",
     )
     add("--eval-every", type=int, metavar="STEPS", help="evaluate, and keep the best model (0: only at the end)")
     add("--log-every", type=int, metavar="STEPS", help="write the training loss to metrics.jsonl and TensorBoard")

@@ -347,7 +347,7 @@ class Recipe(BaseModel):
     def check_launcher(self, uses_mpi: bool = True) -> None:
         """Raise RecipeError if the algorithm's options need another launcher."""
         if self.power_sgd_rank and uses_mpi:
-            raise RecipeError("power_sgd_rank is an option of PyTorch's SSGD: start the learners with torchrun")
+            raise RecipeError("power_sgd_rank is an option of PyTorch's SSGD: start the job with torchrun")
 
     def fit_batch(self, ranks: int, samples: float = math.inf) -> None:
         """Make the batch divisible among the ranks and their micro-batches, where the recipe allows that.
@@ -380,7 +380,7 @@ class Recipe(BaseModel):
             if resumed:
                 fewer = max(ranks for ranks in range(1, size) if self.batch_size % ranks == 0)
                 advice = f"a resumed run keeps it, so start {fewer}"
-            raise RecipeError(f"batch_size {self.batch_size} (global) is not divisible by {size} learners: {advice}")
+            raise RecipeError(f"batch_size {self.batch_size} (global) is not divisible by {size} ranks: {advice}")
         if self.diagnostics_samples is not None and self.diagnostics_samples < 2 * max(intervals.GROUPS, size):
             raise RecipeError(
                 f"diagnostics_samples {self.diagnostics_samples} is too small for a confidence interval: "
@@ -388,7 +388,7 @@ class Recipe(BaseModel):
             )
         if self.batch_size // size % self.accumulate:
             raise RecipeError(
-                f"accumulate {self.accumulate} does not divide the {self.batch_size // size} samples of a learner"
+                f"accumulate {self.accumulate} does not divide the {self.batch_size // size} samples of a rank"
             )
         if self.slow_learner and self.slow_rank_and_factor[0] >= size:
             raise RecipeError(f"slow_learner {self.slow_learner}: the ranks are 0 to {size - 1}")

@@ -1,9 +1,9 @@
-"""Save and load the checkpoints of a fixed group: folders with one file for each learner, since their models differ.
+"""Save and load the checkpoints of a fixed group: folders with one file for each rank, since their models differ.
 
     checkpoints/step-00001000/learner-003.pt, ..., manifest.json
 
 The folder counts as a checkpoint only when all files are complete and on disk, and the manifest, written last, has the
-size and the SHA-256 of each (as `sha256sum` prints it). All learners must see the same folder.
+size and the SHA-256 of each (as `sha256sum` prints it). All ranks must see the same folder.
 
 A sharded run has a small such file for each rank. Its weights and moments are in the subfolder of `shard_files`.
 """
@@ -73,7 +73,7 @@ class Manifest:
             raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
         own_files = {name for name in files if not SHARD_FILE.fullmatch(name)}
         if own_files != {file_name(rank) for rank in range(manifest.learners)}:
-            raise ValueError(f"{MANIFEST} does not name the files of {manifest.learners} learners")
+            raise ValueError(f"{MANIFEST} does not name the files of {manifest.learners} ranks")
         return manifest
 
     @property
@@ -182,7 +182,7 @@ def _is_temporary(folder: Path) -> bool:
 def newest(folder: Path, say: Callable[[str], None], learners: Learners | None = None) -> Manifest | None:
     """Return the newest undamaged checkpoint in `folder`, or None if there is none. Collective if given `learners`.
 
-    Every learner checks a part of the files. `say` gets a line for each damaged checkpoint. Raises DataError, on all
+    Every learner checks a part of the files. `say` is called for each damaged checkpoint. Raises DataError, on all
     learners, if every checkpoint is damaged.
     """
     rank, size = (learners.rank, learners.size) if learners else (0, 1)

@@ -52,7 +52,7 @@ def train(folder, *options):
 
 
 def measure_hosts(*arguments):
-    os.environ["SIMULATED_LARGEST_COPY"] = "100000"  # so that a copy to the host takes real memory
+    os.environ["SIMULATED_LARGEST_COPY"] = "1e12"  # so that a copy to the host takes real memory
     job = connect()
     ranks = list(map(psutil.Process, job.gather_on_node(os.getpid())))
     totals = []
@@ -100,6 +100,6 @@ mode, folder, *rest = sys.argv[1:]
 if mode == "make":
     make(folder, *map(int, rest))
 else:
-    os.environ["SIMULATED_LARGEST_MESSAGE"] = "0"
+    os.environ["SIMULATED_LARGEST_MESSAGE"] = "1000"
     torch.backends.cudnn.enabled = False
     {"host": measure_hosts, "gpu": measure_gpu}[mode](folder, *rest)

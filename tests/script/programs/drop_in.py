@@ -100,7 +100,7 @@ with pytest.raises(ValueError, match="mask is sparse, or expanded"):
     dpsgd.DecentralizedOptimizer(torch.optim.SGD(net.parameters()), net)
 if job.size > 1:
     other = torch.nn.Linear(2, 2 + job.rank)
-    with pytest.raises(ValueError, match="the model of learner 1 differs"):
+    with pytest.raises(ValueError, match="the model of rank 1 differs"):
         dpsgd.DecentralizedOptimizer(torch.optim.SGD(other.parameters()), other)
 if job.rank == 0:
     print("drop-in works")

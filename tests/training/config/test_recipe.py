@@ -157,7 +157,7 @@ def test_parts_that_a_learner_s_batch_cannot_be_cut_into_are_refused(folder):
     recipe = load(folder, BASE | {"accumulate": 5})
     recipe.check_learners(4)
     line = error_line(recipe.check_learners, 2 * 5 * 5)
-    assert "accumulate 5 does not divide the 2 samples of a learner" in line
+    assert "accumulate 5 does not divide the 2 samples of a rank" in line
     assert [recipe.samples_at_once(learners) for learners in (1, 4, 1000)] == [20, 5, 1]
 
 

@@ -33,7 +33,7 @@ def choice(recipe):
 def test_only_the_recipes_for_ones_own_data_choose():
     paths = (REPOSITORY / "benchmarks").glob("*/recipes/*.yaml")
     choosing = {path.stem for path in paths if read(f"--recipe {path}").auto_topology}
-    tuning = {f"fine-tune-{name}" for name in ("photos", "resnet", "encoder", "gpt2", "chat", "whisper")}
+    tuning = {f"fine-tune-{name}" for name in ("photos", "resnet", "encoder", "gpt2", "chat", "full", "whisper")}
     assert choosing == tuning | {"speech-phones", "mnist-default"}
 
 

@@ -123,7 +123,7 @@ DAMAGE = {
     flip: "wrong SHA-256",
     lose_a_file: "learner-000.pt: No such file",
     lose_the_manifest: "manifest.json cannot be read",
-    forget_a_learner: "does not name the files of 2 learners",
+    forget_a_learner: "does not name the files of 2 ranks",
     scribble: "manifest.json cannot be read",
 }
 
@@ -417,7 +417,7 @@ def test_another_number_of_learners_goes_on_from_the_mean(mpirun, tmp_path):
     mpirun(3, TRAIN, *run, "--max-steps", 8)
     assert "the same mean" in mpirun(2, find_program("mean_in_parts.py"), tmp_path / "checkpoints/step-00000008").stdout
     refused = mpirun(1, TRAIN, "--max-steps", 9, "--output", tmp_path, "--resume", status=2)
-    assert "saved by 3 learners, but this job has 1: --resume-average" in refused.stderr
+    assert "saved by 3 ranks, but this job has 1: --resume-average" in refused.stderr
     alone = mpirun(1, TRAIN, "--max-steps", 9, "--output", tmp_path, "--resume", "--resume-average")
     assert "resuming after step 8, from the mean of 3 learners" in alone.stdout + alone.stderr
 

@@ -117,7 +117,7 @@ def check_unlike_memory_formats_are_refused() -> None:
         return nn.Conv2d(4, 4, kernel_size).to(memory_format=memory_format)
 
     for compression in ("none", 8):
-        with pytest.raises(ModelError, match="learners 0 and 1 must use the same memory format for weight"):
+        with pytest.raises(ModelError, match="ranks 0 and 1 must use the same memory format for weight"):
             wrap(convolution(3), compression=compression)
     wrap(convolution(1)).close()  # both formats have the same order
 
@@ -125,6 +125,6 @@ def check_unlike_memory_formats_are_refused() -> None:
     model.weight.requires_grad_(False)
     optimizer = wrap(model)
     model.weight.requires_grad_(True)
-    with pytest.raises(ModelError, match="learners 0 and 1 must use the same memory format for weight"):
+    with pytest.raises(ModelError, match="ranks 0 and 1 must use the same memory format for weight"):
         optimizer.algorithm.find_parameters()
     optimizer.close()
