@@ -83,6 +83,7 @@ def faked_mesh(*_):
 def measure_gpu(*arguments):
     sharding.make_mesh = faked_mesh
     memory.count_shards = lambda *_: SHARDS
+    result.versions = dict  # it would connect to the faked ranks
     # Weights that nothing reads or writes take no host memory
     hugging_face.make = lambda config, *_: hugging_face.without_weights(config).to_empty(device="cpu")
     output_layer.probe = lambda _model: None

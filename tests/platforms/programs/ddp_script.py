@@ -26,7 +26,7 @@ model = DistributedDataParallel(net, find_unused_parameters=True)
 if size > 2:
     half = dist.new_group([0, 1])
     if rank < 2:
-        with pytest.raises(ValueError, match=f"has 2 of {size} learners"):
+        with pytest.raises(ValueError, match=f"has 2 of {size} ranks"):
             ddp.found_in(DistributedDataParallel(problems.model(), process_group=half), size)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9, weight_decay=1e-3)
 if "before" in sys.argv:
