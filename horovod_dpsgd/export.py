@@ -2,6 +2,7 @@
 
     python -m horovod_dpsgd.export RUN_DIR FOLDER
     python -m horovod_dpsgd.export RUN_DIR FOLDER --best
+    python -m horovod_dpsgd.export RUN_DIR FOLDER --merge         # a LoRA run as a whole model
     python -m horovod_dpsgd.export RUN_DIR model.safetensors --step 2000    # or model.pt
     python -m horovod_dpsgd.export RUN_DIR/checkpoints/step-00002000 FOLDER
     python -m horovod_dpsgd.export DISK_1 DISK_2 model.pt         # folders of checkpointing(), Trainer or accelerate
@@ -13,20 +14,20 @@ Weights and floating buffers (BatchNorm's running statistics) are the means over
 checkpoint, or of that of a step. Integer buffers are learner 0's.
 """
 
-import io
+import gc
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
-from horovod_dpsgd.terminal.installed import end_without, require
+from horovod_dpsgd.terminal.installed import end_without
 
 end_without("train", program="python -m horovod_dpsgd.export")
 
-import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
-from horovod_dpsgd.training.storage import model_folder, saved_model
+from horovod_dpsgd.training.storage import merged_model, model_folder, safetensors_file, saved_model
 from horovod_dpsgd.training.storage.saved_model import SavedModel
 
 
@@ -37,10 +38,38 @@ def main() -> None:
     which = p.add_mutually_exclusive_group()
     which.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
     which.add_argument("--best", action="store_true", help="export the model with the best held-out score")
+    p.add_argument("--merge", action="store_true", help="merge a LoRA adapter into its base, and write the whole model")
     p.add_argument("--strip-compile-prefix", action="store_true", help="remove torch.compile's _orig_mod from the keys")
     args = p.parse_args()
     with exit_on_user_error(p.prog):
-        _export(saved_model.load(args.runs, args.step, args.best), args.output, args.strip_compile_prefix)
+        saved = saved_model.load(args.runs, args.step, args.best)
+        if args.merge:
+            _export_merged(saved, args.output)
+        else:
+            _export(saved, args.output, args.strip_compile_prefix)
+
+
+def _export_merged(saved: SavedModel, output: Path) -> None:
+    if saved.run is None:
+        raise UserError("--merge needs the run of a training command. In a script, call peft's merge_and_unload()")
+    if _is_single_file(output):
+        raise UserError(f"{output}: --merge writes a folder, so give a name without a suffix")
+    adapter = model_folder.adapter_config(saved.run)
+    if not adapter:
+        print(f"{saved.run} has no adapter to merge, so its model is exported as it is")
+        _export(saved, output, strips_prefix=False)
+        return
+    base = adapter.get("base_model_name_or_path")
+    if base and Path(base).resolve() == output.resolve():
+        raise UserError(f"{output} is the base model, which the run still needs: choose another folder")
+    with TemporaryDirectory() as scratch:
+        weights = merged_model.merge(saved, saved.run, Path(scratch))
+        gc.collect()  # peft's reference cycles keep the model alive, and with it tensors that `_write` could free
+        _write(weights, {}, output, Path(scratch), f"{saved.origin}, merged into {base}")
+
+
+def _is_single_file(output: Path) -> bool:
+    return not output.is_dir() and output.suffix[1:2].isalpha()  # adapter-v1.5 is a folder, but not model.h5
 
 
 def _export(saved: SavedModel, output: Path, strips_prefix: bool) -> None:
@@ -57,14 +86,19 @@ def _export(saved: SavedModel, output: Path, strips_prefix: bool) -> None:
 
 
 def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None, origin: str) -> None:
-    """Write a state dict or a run's model folder. Print the weights' origin, and the code that loads them."""
-    single_file = not output.is_dir() and output.suffix[1:2].isalpha()  # adapter-v1.5 is a folder, but not model.h5
+    """Write a state dict or a run's model folder. Print the weights' origin, and the code that loads them.
+
+    For a folder this empties `weights`, so that a tensor can be freed once it is converted to the file's layout.
+    """
+    single_file = _is_single_file(output)
     if run and not single_file:
         output, keys = model_folder.copy(run, output)
         missing = set(keys.values()) - weights.keys()
         if missing:
             raise UserError(f"the checkpoint lacks {min(missing)}: resume the run for a step, which saves it")
-        weights = model_folder.in_file_layout(run, {name: weights[key] for name, key in keys.items()})
+        exported = {name: weights[key] for name, key in keys.items()}
+        weights.clear()
+        weights = model_folder.in_file_layout(run, exported)
     elif left_out.keys() - weights.keys():
         print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
     save(weights, output)
@@ -74,18 +108,16 @@ def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, r
 
 
 def save(weights: dict[str, Tensor], path: Path) -> None:
-    """Raises UserError if the file cannot be written, or its suffix is no format."""
+    """Write a state dict atomically, without copying it. Raises UserError if that fails, or for an unknown suffix."""
     if path.suffix not in (".safetensors", ".pt", ".pth"):
         raise UserError(f"{path}: the suffix must be .safetensors or .pt, or none for a new folder")
-    if path.suffix == ".safetensors":
-        library = require("safetensors.torch", "a .safetensors file", "pip install safetensors, or give a .pt file")
-        content = library.save({name: t.clone().contiguous() for name, t in weights.items()}, {"format": "pt"})
-    else:
-        buffer = io.BytesIO()
-        torch.save(weights, buffer)
-        content = buffer.getvalue()
     try:
-        write_whole(path, content)
+        if path.suffix == ".safetensors":
+            safetensors_file.write(path, weights)
+        else:
+            write_state(path, weights)
+    except CheckpointError as error:
+        raise UserError(str(error)) from error
     except OSError as error:
         raise UserError(f"cannot write {path}: {error.strerror}") from error
 

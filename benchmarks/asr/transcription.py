@@ -23,6 +23,7 @@ from horovod_dpsgd.pytorch.batches import split
 from horovod_dpsgd.system.processes import environment_size
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
+from horovod_dpsgd.training.storage import adapters
 
 # A batch is decoded until its last text ends. A CPU gains too little from a large one to pay for that
 WINDOWS_AT_ONCE = {"cpu": 2, "cuda": 8}
@@ -94,7 +95,8 @@ class Transcription(Task):
         model = whisper_model.read_model(self.recipe.model.removeprefix(pretrained.PREFIX), may_fetch=False)
         if self.model_options.activation_checkpointing:
             pretrained.checkpoint_activations(model)
-        return lora.adapted(model, self.model_options.lora_rank).train()
+        tuning = self.model_options
+        return lora.adapted(model, tuning.lora_rank, options=tuning, probe=adapters.sample_logits).train()
 
     def train_batches(self, indices: Iterable[Tensor]) -> Iterator[Batch]:
         requests = (self._request("train", chosen.tolist(), is_for_training=True) for chosen in indices)

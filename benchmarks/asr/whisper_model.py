@@ -10,6 +10,7 @@ from torch import Tensor
 
 from benchmarks.common import lora, pretrained
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.training.storage import transformers_layout
 
 ARCHITECTURE = "WhisperForConditionalGeneration"
 MULTILINGUAL_TOKENS = 51_865  # the models for English alone have one less
@@ -121,7 +122,7 @@ class Whisper:
         self.generation.save_pretrained(folder)
         if hasattr(model, "peft_config"):  # no config.json: with one, transformers would load it as a full model
             return lora.save_config(model, folder, new=model.new_weights)
-        return pretrained.save_config(model, deepcopy(model.config), folder)
+        return transformers_layout.save_config(model, deepcopy(model.config), folder)
 
 
 def read_model(name: str, may_fetch: bool) -> Any:

@@ -66,7 +66,7 @@ def _check_is_no_adapter(name: str) -> None:
     if (folder / model_folder.ADAPTER_CONFIG).exists() and not (folder / model_folder.MODEL_CONFIG).exists():
         raise RecipeError(
             f"model {PREFIX}{name} is a LoRA adapter, not a whole model. To train it further, give the run that it was "
-            "exported from as --init-from RUN, in place of the model. Or save it with peft's merge_and_unload()"
+            "exported from as --init-from RUN, in place of the model. Or export that run with --merge"
         )
 
 
@@ -78,14 +78,6 @@ def read_model(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
     model, report = read(kind, name, may_fetch, output_loading_info=True, **options)
     model.new_weights = set(report["missing_keys"])
     return model
-
-
-def save_config(model: nn.Module, config: PretrainedConfig, folder: Path) -> dict[str, str]:
-    """Write the config.json of a whole model. Return the names of its exported weights, as `Task.save_config` does."""
-    config.architectures = [type(model).__name__]
-    config.save_pretrained(folder)
-    tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
-    return {key: key for key in model.state_dict() if key not in tied}
 
 
 def saved_config(folder: Path) -> PretrainedConfig:

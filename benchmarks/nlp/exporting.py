@@ -9,11 +9,12 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common import lora, network_source, pretrained
+from benchmarks.common import lora, network_source
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.nlp.loading.tokenizing import END_OF_TEXT, FILE
 from benchmarks.nlp.models import hugging_face, transformer
 from horovod_dpsgd.system.files import write_json
+from horovod_dpsgd.training.storage import transformers_layout
 
 GENERATION_CONFIG = "generation_config.json"
 LOAD_GENERATION_CONFIG = "model.generation_config = GenerationConfig.from_pretrained(folder)\n"
@@ -31,10 +32,8 @@ def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[
         return lora.save_config(model, folder, "SEQ_CLS" if class_names else "CAUSAL_LM", model.new_weights)
     config = deepcopy(model.config)
     if class_names:
-        config.id2label = dict(enumerate(class_names))
-        config.label2id = {name: index for index, name in enumerate(class_names)}
-        config.problem_type = "single_label_classification"
-    return pretrained.save_config(model, config, folder)
+        config.update(transformers_layout.label_options(class_names))
+    return transformers_layout.save_config(model, config, folder)
 
 
 def set_special_tokens(model: Any, tokenizer: Any) -> None:

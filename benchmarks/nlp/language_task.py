@@ -325,6 +325,8 @@ class LanguageTask(Task):
             self.own_network = OwnLanguageModel(recipe, self.classes, positions)
             self.maker = self.own_network.make
             return
+        if self.pretrained and recipe.model.startswith(hugging_face.PREFIX) and not recipe.stored_run:
+            hugging_face.check_has_no_encoder(recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
         vocabulary = self.classes
         if self.pretrained and self.largest_token:
             # Some tokenizers have a few more tokens than their pretrained models, for images or padding.
@@ -342,7 +344,7 @@ class LanguageTask(Task):
 
     def make_model(self) -> nn.Module:
         model = self.maker()
-        remarks = []
+        remarks = [experts.remark_on_lora(model)]
         if "unbalanced_experts" not in self.recipe.legacy:
             self.balancing_weight, remark = experts.balancing_weight(model)
             remarks.append(remark)

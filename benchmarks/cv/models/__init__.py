@@ -84,7 +84,7 @@ def make(
             "timm/NAME" is a model of timm.
         width: A factor on the numbers of channels.
         options: The keyword arguments of the model's function; `pretrained`: load torchvision's or timm's weights;
-            `lora_rank`: freeze these, and train adapters and the output layer.
+            `lora_rank`: freeze these, and train adapters and the output layer; those of `lora.PeftOptions`.
     """
     return build(specify(name, classes, width, image_size, channels, **options))
 
@@ -96,7 +96,7 @@ def specify(
     shape = Shape(classes, width, image_size, channels)
     for_all = {key: options.pop(key) for key in lora.Tuning.model_fields if key in options}
     common = parse(CommonOptions, "model_options", shape._asdict() | for_all)
-    return Spec(name, shape, options, common.pretrained, common.lora_rank)
+    return Spec(name, shape, options, common.pretrained, common.lora_rank, common)
 
 
 def build(spec: Spec, saved_adapter: Path | None = None) -> nn.Module:
@@ -111,7 +111,8 @@ def build(spec: Spec, saved_adapter: Path | None = None) -> nn.Module:
     if saved_adapter:
         return lora.adapted_as_saved(model, saved_adapter)
     unused = lora.never_called(model, partial(_try_forward, model, spec))
-    return lora.adapted(model, spec.lora_rank, _head(model), without=unused)
+    probe = partial(_try_forward, spec=spec)
+    return lora.adapted(model, spec.lora_rank, _head(model), without=unused, options=spec.lora_options, probe=probe)
 
 
 def of_user(recipe: Recipe, classes: int, image_size: int, channels: int) -> OwnNetwork:
@@ -164,13 +165,14 @@ def check(
 
 
 @torch.no_grad()
-def _try_forward(model: nn.Module, spec: Spec) -> None:
+def _try_forward(model: nn.Module, spec: Spec) -> torch.Tensor:
     size = spec.shape.image_size
     try:
-        model.eval()(torch.zeros(1, spec.shape.channels, size, size))
+        logits = model.eval()(torch.zeros(1, spec.shape.channels, size, size))
     except (RuntimeError, ValueError, AssertionError) as error:
         raise RecipeError(f"model {spec.name} cannot take images of {size} x {size}: {error}") from error
     model.train()
+    return logits
 
 
 def loading_code(spec: Spec, model: Any, single_file: bool) -> str:

@@ -2,6 +2,7 @@
 
 from typing import Any, NamedTuple
 
+from benchmarks.common.lora import PeftOptions
 from benchmarks.cv.models.layers import Shape
 
 
@@ -17,3 +18,4 @@ class Spec(NamedTuple):
     options: dict[str, Any]
     pretrained: bool
     lora_rank: int
+    lora_options: PeftOptions

@@ -17,7 +17,7 @@ from benchmarks.common.recorded_classifier import Found, RecordedClassifier
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
 from benchmarks.common.wording import abridged
 from benchmarks.nlp import passage_task
-from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, grouped, logits_of, make_classifier
+from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, ModelOptions, grouped, logits_of, make_classifier
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.text_model import TextModel
 from benchmarks.nlp.labelled_task import find_files
@@ -181,8 +181,8 @@ class TextClassifier(TextModel, RecordedClassifier):
             model = pretrained.saved_model("AutoModelForSequenceClassification", self.files)
         else:
             encoder = self.recipe.model.removeprefix(hugging_face.PREFIX)
-            lora_rank = self.recipe.model_options.get("lora_rank", 0)
-            model = make_classifier(encoder, len(self._classes), lora_rank, may_fetch=True)
+            tuning = parse(ModelOptions, "model_options", self.recipe.model_options)
+            model = make_classifier(encoder, len(self._classes), tuning, may_fetch=True)
         hugging_face.limit_length(self._tokenizer, model)  # an older run may have saved a higher limit
         return self.loaded(model)
 

@@ -27,14 +27,14 @@ from benchmarks.nlp.models import hugging_face, output_layer, untrained_tokens
 from benchmarks.nlp.models.transformer import Shape, Transformer
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.storage import trained_tokens
+from horovod_dpsgd.training.storage import adapters, trained_tokens
 
 GAIN_STD = 0.02
 Maker = Callable[[], nn.Module]  # returns a new model, whose weights depend on PyTorch's current random state
 
 
 class CommonOptions(lora.Tuning):
-    """Options of all models, except that `pretrained` and `lora_rank` are for hf: models only.
+    """Options of all models, except that `pretrained` and those of LoRA are for hf: models only.
 
     Attributes:
         base_dtype: The type of the weights that LoRA freezes. Trained weights are always float32.
@@ -125,7 +125,8 @@ def _make(maker: Maker, options: CommonOptions, added_tokens: Sequence[int] = ()
             say(f"warning: {type(model).__name__} has no activation checkpointing, so all activations are kept")
     frozen = [name for name in lora.layers(model) if not model.get_submodule(name).weight.requires_grad]
     tokens = _trained_tokens(model, options, added_tokens)
-    return lora.adapted(model, options.lora_rank, without=frozen, tokens=tokens)
+    probe = partial(adapters.sample_logits, tokens=tokens)
+    return lora.adapted(model, options.lora_rank, without=frozen, tokens=tokens, options=options, probe=probe)
 
 
 def _trained_tokens(model: Any, options: CommonOptions, added_tokens: Sequence[int]) -> list[int]:

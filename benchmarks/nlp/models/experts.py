@@ -1,8 +1,10 @@
-"""The auxiliary loss that balances a mixture of experts, without which a router may come to use only a few of them.
+"""What a mixture of experts needs beyond other models: a balancing loss, and another kind of LoRA adapter.
 
-Models of transformers compute it, but add it only to the loss that they compute themselves, from `labels`.
+Without that loss, a router may come to use only a few experts. Models of transformers compute it, but add it only to
+the loss that they compute themselves, from `labels`.
 """
 
+import re
 from typing import Any
 
 import torch
@@ -11,6 +13,7 @@ from torch import Tensor
 SWITCH = "output_router_logits"
 COEFFICIENTS = ("router_aux_loss_coef", "aux_loss_coef")  # the second is JetMoE's name
 OPTIONS = (SWITCH, *COEFFICIENTS)  # these keys of a configuration leave the weights as they are
+MODULE_TYPES = re.compile("Expert|Router|Gate$|Gating$|Mo[Ee]$")  # in the class names of experts and routers
 
 
 def completed(options: dict[str, Any]) -> dict[str, Any]:
@@ -47,6 +50,34 @@ def balancing_weight(model: Any) -> tuple[float, str]:
     owners = (model, model.config.get_text_config())
     weight = next(getattr(owner, name) for owner in owners for name in COEFFICIENTS if hasattr(owner, name))
     return weight, f"the experts' balancing loss is added with the weight {weight}; the losses shown are without it"
+
+
+def remark_on_lora(model: Any) -> str:
+    """Return a remark for the user if LoRA leaves experts or routers frozen, and otherwise "".
+
+    transformers 5 keeps them in plain parameters instead of linear layers. peft can adapt these, but it then computes
+    a full update for every expert in each pass, so that is not the default.
+    """
+    if not hasattr(model, "peft_config"):
+        return ""
+    adapted = set(model.targeted_parameter_names)
+    frozen = set()
+    for module_name, module in model.get_base_model().named_modules():
+        if not MODULE_TYPES.search(type(module).__name__) or ".original_module" in module_name:
+            continue
+        for name, weight in module.named_parameters(module_name.replace(".base_layer", ""), recurse=False):
+            is_matrix = weight.dim() > 1 and not name.endswith("bias")
+            if is_matrix and not weight.requires_grad and name not in adapted:
+                frozen.add(name)
+    if not frozen:
+        return ""
+    option = f"model_options.target_parameters=[{_within_layers(adapted | frozen)}]"
+    return f"LoRA leaves experts or routers frozen ({_within_layers(frozen)}): --set '{option}' adapts them"
+
+
+def _within_layers(names: set[str]) -> str:
+    """List the names without the part that says which layer they are in."""
+    return ", ".join(sorted({re.sub(r"^.*?\.\d+\.", "", name) for name in names}))
 
 
 def inputs(tokens: Tensor | None = None, lengths: Tensor | None = None) -> dict[str, Any]:

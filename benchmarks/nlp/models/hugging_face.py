@@ -63,6 +63,16 @@ def named_config(
     return config
 
 
+def check_has_no_encoder(name: str, may_fetch: bool) -> None:
+    """Raise RecipeError for a model such as BART, of which AutoModelForCausalLM would load only the decoder."""
+    config = read("AutoConfig", name, may_fetch)
+    if config.is_encoder_decoder:
+        raise RecipeError(
+            f"model {PREFIX}{name} is an encoder-decoder model ({config.model_type}): "
+            "choose a decoder-only model, such as Llama or GPT-2"
+        )
+
+
 def _configure_pretrained(config: PretrainedConfig, name: str, vocabulary: int, options: dict[str, Any]) -> None:
     refused = [key for key in options if key not in experts.OPTIONS or not hasattr(config, key)]
     if refused:

@@ -15,8 +15,9 @@ from horovod_dpsgd.training.storage import upgrade
 
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
+LORA = ("lora_alpha", "lora_dropout", "use_rslora", "use_dora", "init_lora_weights")  # these name no layers
 # The model_options that apply to any model of a task
-TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
+TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype", *LORA)
 # A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
 SETTLED = ("legacy", "data_version", "device", "fast_kernels")
 

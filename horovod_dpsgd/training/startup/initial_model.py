@@ -13,6 +13,7 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup import batch_norm, seeded
 from horovod_dpsgd.training.storage import (
+    adapters,
     best_model,
     frozen_base,
     model_folder,
@@ -54,6 +55,7 @@ def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
     classes = []
     if saved.run:
         task.check_init_from(saved.run / model_folder.FOLDER)
+        adapters.warn_of_other_scale(saved.run, model)
         base = model_folder.base_weights(saved.run, model)
         classes = model_folder.saved_classes(saved.run)
     # An exported adapter names its base, so that must not be replaced by another

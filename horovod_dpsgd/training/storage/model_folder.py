@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system.files import move_folder, write_json, write_whole
-from horovod_dpsgd.training.storage import own_files, transformers_layout, upgrade
+from horovod_dpsgd.training.storage import own_files, transformers_layout, upgrade, whisper_files
 from horovod_dpsgd.training.task import Task
 
 FOLDER = "export"
@@ -86,12 +86,17 @@ def _write(folder: Path, task: Task, model: nn.Module) -> None:
         write_json(folder / CLASSES, list(task.class_names))
     tensors = _save_config(task, model, folder)
     if tensors:
-        write_json(folder / TENSORS, tensors)
-        conversions = transformers_layout.used_conversions(model)
-        if conversions is not None:
-            write_json(folder / CONVERSIONS, conversions)
         code = {"folder": task.loading_code(model, False), "file": task.loading_code(model, True)}
-        write_json(folder / LOADING, {"format": FORMAT, **code})
+        write_index(folder, model, tensors, code)
+
+
+def write_index(folder: Path, model: nn.Module, tensors: dict[str, str], code: dict[str, str]) -> None:
+    """Record which tensors an export has, their layout, and the code that loads them."""
+    write_json(folder / TENSORS, tensors)
+    conversions = transformers_layout.used_conversions(model)
+    if conversions is not None:
+        write_json(folder / CONVERSIONS, conversions)
+    write_json(folder / LOADING, {"format": FORMAT, **code})
 
 
 def _save_config(task: Task, model: nn.Module, folder: Path) -> dict[str, str]:
@@ -107,6 +112,17 @@ def _save_config(task: Task, model: nn.Module, folder: Path) -> dict[str, str]:
 def saved_classes(run: Path) -> list[str]:
     """Return the names of the classes that the run was trained on, if it has stored them."""
     return list(_read(run / FOLDER / CLASSES)) if (run / FOLDER / CLASSES).exists() else []
+
+
+def adapter_config(run: Path) -> dict[str, Any]:
+    """Return peft's configuration of a LoRA run. For other runs it is empty."""
+    path = run / FOLDER / ADAPTER_CONFIG
+    return _read(path) if path.exists() else {}
+
+
+def _model_config(folder: Path) -> dict[str, Any]:
+    config = _read(folder / MODEL_CONFIG) if (folder / MODEL_CONFIG).exists() else {}
+    return config if isinstance(config, dict) else {}  # a user's task may store anything under that name
 
 
 def base_weights(run: Path, model: nn.Module) -> list[str]:
@@ -133,15 +149,23 @@ def copy(run: Path, target: Path) -> tuple[Path, dict[str, str]]:
     adapter = (folder / ADAPTER_CONFIG).exists()
     if (target / (MODEL_CONFIG if adapter else ADAPTER_CONFIG)).exists():
         raise UserError(f"{target} already holds {'a full model' if adapter else 'an adapter'}: choose another folder")
-    _copy_files(folder, target)
+    copy_files(folder, target)
+    if _model_config(folder).get("model_type") == "whisper":
+        try:
+            whisper_files.complete(folder, target)
+        except (OSError, ValueError) as error:
+            raise UserError(f"cannot copy the processor in {folder} to {target}: {error}") from error
     return target / ("adapter_model.safetensors" if adapter else "model.safetensors"), _read(folder / TENSORS)
 
 
 def in_file_layout(run: Path, weights: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Return the tensors that `copy` has named as their library saves them. Only transformers 5 changes them."""
+    """Return the tensors that `copy` has named as their library saves them. Only transformers 5 changes them.
+
+    Converted tensors are removed from `weights`.
+    """
     folder = run / FOLDER
-    config = _read(folder / MODEL_CONFIG) if (folder / MODEL_CONFIG).exists() else {}
-    if not (isinstance(config, dict) and config.get("architectures")) or _uses_state_dict(loading_code(run, False)):
+    config = _model_config(folder)
+    if not config.get("architectures") or _uses_state_dict(loading_code(run, False)):
         return weights
     if config.get("transformers_version", "4.").startswith("4."):
         return weights
@@ -169,7 +193,7 @@ def add_usage(run: Path, weights: Path, single_file: bool) -> str:
     if single_file:
         folder = weights.with_name(f"{weights.stem}-files")
         path_code = f'folder.removesuffix("-files") + "{weights.suffix}"'
-        _copy_files(run / FOLDER, folder)
+        copy_files(run / FOLDER, folder)
     else:
         folder = weights.parent
         path_code = f'folder + "/{weights.name}"'
@@ -186,7 +210,9 @@ def _uses_state_dict(code: str) -> bool:
     return re.search(r"\bstate_dict\b", code) is not None
 
 
-def _copy_files(folder: Path, target: Path) -> None:
+def copy_files(folder: Path, target: Path) -> None:
+    """Copy a run's export folder, without the files that only this package reads."""
+
     def internal(parent: str, _names: list[str]) -> list[str]:
         return [TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS] if Path(parent) == folder else []
 

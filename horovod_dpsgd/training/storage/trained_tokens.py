@@ -3,12 +3,11 @@
 Which tokens these are depends on a run's data. So a run that starts from an earlier one may have more of them.
 """
 
-import json
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from horovod_dpsgd.errors import DataError, ModelError
+from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.training.storage import model_folder
 from horovod_dpsgd.training.storage.saved_model import SavedModel
 
@@ -25,13 +24,8 @@ def of_model(model: Any) -> list[int]:
 
 def of_run(run: Path) -> list[int] | None:
     """Return the tokens whose rows a run's adapter trains, or None if it has stored no adapter."""
-    path = run / model_folder.FOLDER / model_folder.ADAPTER_CONFIG
-    if not path.exists():
-        return None
-    try:
-        return _listed(json.loads(path.read_text()).get("trainable_token_indices"))
-    except (OSError, ValueError) as error:
-        raise DataError(f"cannot read {path}: {error}") from error
+    config = model_folder.adapter_config(run)
+    return _listed(config.get("trainable_token_indices")) if config else None
 
 
 def _listed(indices: dict[str, list[int]] | list[int] | None) -> list[int]:

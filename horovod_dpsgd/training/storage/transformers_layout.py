@@ -1,16 +1,35 @@
-"""Convert the weights of a transformers model as `save_pretrained` does, without the model that was trained.
+"""Save a transformers model as `save_pretrained` does, but in two stages: its configuration, and later its weights.
 
 In memory, transformers 5 renames tensors and fuses those of experts. Other readers of a model's files, such as
 transformers 4, know only the original layout, and may silently initialize what they do not find.
 """
 
+import re
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from horovod_dpsgd.terminal.progress import say
+
+
+def save_config(model: nn.Module, config: Any, folder: Path) -> dict[str, str]:
+    """Write the config.json of a whole model. Return the names of its exported weights, as `Task.save_config` does."""
+    config.architectures = [type(model).__name__]
+    config.save_pretrained(folder)
+    tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
+    return {key: key for key in model.state_dict() if key not in tied}
+
+
+def label_options(classes: Sequence[str]) -> dict[str, Any]:
+    """Return the keys of a classifier's configuration that describe its classes."""
+    return {
+        "id2label": dict(enumerate(classes)),
+        "label2id": {name: index for index, name in enumerate(classes)},
+        "problem_type": "single_label_classification",
+    }
 
 
 def used_conversions(model: Any) -> list[str] | None:
@@ -21,6 +40,8 @@ def used_conversions(model: Any) -> list[str] | None:
 
 def convert(weights: dict[str, Tensor], folder: Path, used: list[str] | None) -> dict[str, Tensor]:
     """Return the weights in the layout of model files. `folder` has the model's config.json.
+
+    Splitting the experts copies them. To free the originals, each layer is removed from `weights` as it is converted.
 
     Args:
         used: The `used_conversions` of the trained model, which give the layout of its base. Without them, the result
@@ -43,7 +64,20 @@ def convert(weights: dict[str, Tensor], folder: Path, used: list[str] | None) ->
     known = get_model_conversion_mapping(model)
     if used is not None and set(used) <= set(map(_name, known)):  # another version may define other conversions
         model._weight_conversions = [conversion for conversion in known if _name(conversion) in used]
-    return revert_weight_conversion(model, weights)
+    converted = {}
+    for keys in _by_layer(weights):
+        layer = {key: weights.pop(key) for key in keys}
+        converted.update(revert_weight_conversion(model, layer))
+    return converted
+
+
+def _by_layer(keys: Iterable[str]) -> list[list[str]]:
+    """Group the keys by the number of their layer. A conversion may join several tensors of a layer."""
+    layers: dict[str, list[str]] = {}
+    for key in keys:
+        number = re.search(r"layers\.(\d+)\.", key)
+        layers.setdefault(number[1] if number else "", []).append(key)
+    return list(layers.values())
 
 
 def _name(conversion: Any) -> str:
