@@ -134,6 +134,8 @@ def adapted(
     )
     if not (arguments["target_modules"] or arguments["target_parameters"]):
         raise RecipeError("LoRA finds no layer to adapt: name some in model_options.target_modules")
+    if tokens and options.given():
+        _check_embeddings_are_free(model, [*arguments["target_modules"], *whole])
     try:
         add_adapters = partial(peft.get_peft_model, model, peft.LoraConfig(**arguments))
         if probe is None:
@@ -178,6 +180,14 @@ def _select(names: Collection[str], options: PeftOptions, option: str) -> list[s
             raise RecipeError(f"{place} matches nothing. Give a list; this model's names end in {known}")
         selected += matches
     return selected
+
+
+def _check_embeddings_are_free(model: Any, trained: Sequence[str]) -> None:
+    """Raise RecipeError if the embeddings are among the `trained` modules. peft cannot also train rows of them."""
+    for name in trained:
+        if model.get_submodule(name) in (model.get_input_embeddings(), model.get_output_embeddings()):
+            advice = "add --set 'model_options.trained_tokens=[]'"
+            raise RecipeError(f"LoRA cannot train both {name} and the embeddings of single tokens: {advice}")
 
 
 def _token_indices(model: Any, tokens: Sequence[int]) -> dict[str, list[int]] | None:

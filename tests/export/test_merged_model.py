@@ -44,7 +44,11 @@ def assert_same_logits(model, reference, **inputs):
     [
         ("gemma3_text", {"head_dim": 8}, {"trained_tokens": [4, 5]}),
         ("llama", {}, {"trained_tokens": [4], "base_dtype": "bfloat16"}),
-        ("llama", TIED | {"pad_token_id": None}, {"target_modules": ["q_proj", "lm_head"], "lora_alpha": 7, "use_dora": True}),
+        (
+            "llama",
+            TIED | {"pad_token_id": None},
+            {"target_modules": ["q_proj", "lm_head"], "lora_alpha": 7, "use_dora": True},
+        ),
         ("qwen3_moe", EXPERTS, {"target_parameters": ["gate_up_proj", "down_proj", "gate.weight"]}),
         slow("qwen2_moe", SHARED_EXPERT, {"lora_dropout": 0.1}),
         slow("llama", TIED, {"modules_to_save": ["lm_head", "norm"], "rank_pattern": {"q_proj": 3}}),

@@ -35,11 +35,13 @@ def test_the_layers_that_get_adapters(tmp_path, model_type, options, expected):
     assert [name.rpartition(".")[2] for name in model.targeted_module_names] == expected.split()
 
 
-def test_options_without_an_effect_are_refused(tmp_path):
+def test_options_that_cannot_work_are_refused(tmp_path):
     base = save_language_model(tmp_path)
     assert "'vproj' matches nothing" in error_line(RecipeError, adapted, base, target_modules=["q_proj", "vproj"])
     assert "no layer to adapt" in error_line(RecipeError, adapted, base, target_modules=[])
     assert "cannot adapt" in error_line(RecipeError, adapted, base, target_modules=["norm"])
+    assert "needs base_dtype" in error_line(RecipeError, adapted, base, modules_to_save=["norm"], base_dtype="bfloat16")
+    assert "trained_tokens=[]" in error_line(RecipeError, adapted, base, target_modules=["lm_head"], trained_tokens=[4])
     assert "without lora_rank" in error_line(RecipeError, adapted, base, lora_rank=0, lora_alpha=4)
 
 

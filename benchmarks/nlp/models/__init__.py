@@ -51,6 +51,8 @@ class CommonOptions(lora.Tuning):
     def _trains_in_float32(self) -> CommonOptions:
         if self.base_dtype != "float32" and not self.lora_rank:
             raise ValueError("base_dtype is for frozen weights: set lora_rank, or use --amp to compute in bfloat16")
+        if self.base_dtype != "float32" and self.modules_to_save:
+            raise ValueError("modules_to_save needs base_dtype=float32, because peft trains them in the base's type")
         return self
 
     @model_validator(mode="after")
