@@ -1,17 +1,14 @@
 """Add the files that the converters of faster-whisper and whisper.cpp read to an exported Whisper.
 
-Models on the hub store their processor in two layouts, and the converters need files of both. Each version of
-transformers saves only one of them.
+Models on the hub store their processor in two layouts, and the converters need files of both. transformers 5 saves
+only the newer one.
 """
 
 import json
 from pathlib import Path
 from typing import Any
 
-from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import write_json, write_whole
-from horovod_dpsgd.terminal.installed import require
-from horovod_dpsgd.terminal.progress import say
 
 TOKENIZER = "tokenizer.json"
 VOCABULARY = "vocab.json"
@@ -24,12 +21,8 @@ def complete(source: Path, target: Path) -> None:
         processor = json.loads((source / PROCESSOR).read_bytes())
         if "feature_extractor" in processor:
             write_json(target / "preprocessor_config.json", processor["feature_extractor"])
-    has_tokenizer = (source / TOKENIZER).exists()
-    has_vocabulary = (source / VOCABULARY).exists()
-    if has_tokenizer and not has_vocabulary:  # as transformers 5 saves it
+    if (source / TOKENIZER).exists() and not (source / VOCABULARY).exists():
         _write_vocabulary(json.loads((source / TOKENIZER).read_bytes()), target)
-    if has_vocabulary and not has_tokenizer:  # as transformers 4 does
-        _write_tokenizer(source, target)
 
 
 def _write_vocabulary(tokenizer: dict[str, Any], target: Path) -> None:
@@ -39,13 +32,3 @@ def _write_vocabulary(tokenizer: dict[str, Any], target: Path) -> None:
     write_json(target / "added_tokens.json", added)
     merges = "".join(f"{left} {right}\n" for left, right in tokenizer["model"]["merges"])
     write_whole(target / "merges.txt", f"#version: 0.2\n{merges}")
-
-
-def _write_tokenizer(source: Path, target: Path) -> None:
-    try:
-        transformers = require("transformers", f"writing {TOKENIZER} for faster-whisper")
-    except UserError as error:  # the export is complete for every other use
-        say(f"warning: {error}")
-        return
-    tokenizer = transformers.WhisperTokenizerFast.from_pretrained(source)
-    write_whole(target / TOKENIZER, tokenizer.backend_tokenizer.to_str())
