@@ -9,6 +9,7 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
+from copy import deepcopy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -100,6 +101,12 @@ def saved_model(kind: str, folder: Path) -> nn.Module:
         raise RecipeError(f"transformers cannot make the model of {folder}: {error}") from error
 
 
+def without_weights(config: PretrainedConfig) -> Any:
+    """Return a causal language model on the meta device."""
+    with torch.device("meta"), only_errors():
+        return library().AutoModelForCausalLM.from_config(deepcopy(config), trust_remote_code=False)
+
+
 def saved_language_model(folder: Path, weights: dict[str, Tensor]) -> nn.Module:
     """Like `saved_model`, but the model takes over the memory of `weights`, so that no second copy exists.
 
@@ -108,8 +115,7 @@ def saved_language_model(folder: Path, weights: dict[str, Tensor]) -> nn.Module:
     """
     config = saved_config(folder)
     try:
-        with torch.device("meta"):  # the Auto class may choose a part of the configuration
-            empty = library().AutoModelForCausalLM.from_config(config, trust_remote_code=False)
+        empty = without_weights(config)  # for the class and the part of the configuration that the Auto class chooses
         with only_errors():
             options = {"config": empty.config, "state_dict": dict(weights), "dtype": torch.float32}
             return type(empty).from_pretrained(None, **options, **_without_hub_kernels()).float()

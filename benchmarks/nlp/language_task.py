@@ -112,7 +112,7 @@ class LanguageTask(ShardableTask, ChecksummedTask):
     tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
     own_network: OwnLanguageModel | None = None
     maker: models.Maker
-    _size_of_model: Callable[[], ModelSize] | None = None  # None for a network of the user's
+    _size_of_model: Callable[[], ModelSize | None] | None = None  # None for a network of the user's
     largest_token: int | None = None  # that occurs in the text
     token_counts: np.ndarray | None = None  # in the training text
     balancing_weight = 0.0  # the factor of the experts' balancing loss; `make_model` sets it

@@ -20,9 +20,8 @@ import torch
 from pydantic import NonNegativeInt, model_validator
 from torch import Tensor, nn
 
-from benchmarks.common import lora
+from benchmarks.common import lora, pretrained
 from benchmarks.common.options import parse
-from benchmarks.common.pretrained import checkpoint_activations
 from benchmarks.nlp.models import hugging_face, output_layer, untrained_tokens
 from benchmarks.nlp.models.transformer import Shape, Transformer
 from horovod_dpsgd.errors import RecipeError
@@ -97,8 +96,11 @@ def find(
     return partial(_make, maker, common, added_tokens)
 
 
-def size_of(name: str, vocabulary: int, positions: int, options: dict[str, Any]) -> ModelSize:
-    """Return the size of the model that `find` has found, without allocating it. LoRA's adapters are not counted."""
+def size_of(name: str, vocabulary: int, positions: int, options: dict[str, Any]) -> ModelSize | None:
+    """Return the size of the model that `find` has found, without allocating it. LoRA's adapters are not counted.
+
+    Returns None if its constructor does not work on the meta device.
+    """
     common = _common(options)
     others = _others(options)
     if name == "transformer":
@@ -106,7 +108,10 @@ def size_of(name: str, vocabulary: int, positions: int, options: dict[str, Any])
             model: nn.Module = Transformer(vocabulary, positions, parse(Shape, "model_options", others))
     else:
         config = _config(name, vocabulary, positions, options, may_fetch=False)
-        model = hugging_face.without_weights(config)
+        try:
+            model = pretrained.without_weights(config)
+        except pretrained.LIBRARY_ERRORS:  # any other cause is reported when the real model is built
+            return None
     weights = sum(p.numel() for p in model.parameters())
     nbytes = weights * getattr(torch, common.base_dtype).itemsize
     if common.lora_rank:
@@ -150,7 +155,7 @@ def _make(maker: Maker, options: CommonOptions, added_tokens: Sequence[int] = ()
         output_layer.probe(model)
     if options.activation_checkpointing:
         if getattr(model, "supports_gradient_checkpointing", False):
-            checkpoint_activations(model)
+            pretrained.checkpoint_activations(model)
         else:
             say(f"warning: {type(model).__name__} has no activation checkpointing, so all activations are kept")
     frozen = [name for name in lora.layers(model) if not model.get_submodule(name).weight.requires_grad]

@@ -163,15 +163,6 @@ def make(config: PretrainedConfig, pretrained_name: str | None = None, dtype: to
     return model
 
 
-def without_weights(config: PretrainedConfig) -> nn.Module:
-    """Return a language model on the meta device. Raises RecipeError."""
-    try:
-        with torch.device("meta"), only_errors():
-            return library().AutoModelForCausalLM.from_config(deepcopy(config))
-    except LIBRARY_ERRORS as error:
-        raise RecipeError(f"transformers cannot make this {config.model_type} model: {error}") from error
-
-
 def tokenizer_of(name: str, may_fetch: bool) -> Any:
     """Return the tokenizer in a folder or on the hub. Raises DataError if it cannot be read."""
     transformers = library()

@@ -23,6 +23,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 import benchmarks.nlp
+from benchmarks.common import pretrained
 from benchmarks.nlp.models import hugging_face, output_layer
 from horovod_dpsgd.algorithms import averaging, base
 from horovod_dpsgd.job.connecting import connect
@@ -85,7 +86,7 @@ def measure_gpu(*arguments):
     memory.count_shards = lambda *_: SHARDS
     result.versions = dict  # it would connect to the faked ranks
     # Weights that nothing reads or writes take no host memory
-    hugging_face.make = lambda config, *_: hugging_face.without_weights(config).to_empty(device="cpu")
+    hugging_face.make = lambda config, *_: pretrained.without_weights(config).to_empty(device="cpu")
     output_layer.probe = lambda _model: None
     # These work in host memory, for minutes
     averaging._average_in_segments = lambda *_, **__: None
