@@ -17,6 +17,7 @@ import pkgutil
 import re
 from pathlib import Path
 
+from benchmarks.common.lora import PeftOptions
 from benchmarks.common.options import of_function
 from horovod_dpsgd import console
 
@@ -39,10 +40,13 @@ def option_table(dotted_name: str, old_table: str) -> str:
     if not hasattr(group, "model_fields"):
         group = of_function(group)
 
+    listed_elsewhere = {} if group is PeftOptions else PeftOptions.model_fields  # four classes inherit these
     descriptions = dict(ROW.findall(old_table))
     lines = ["| Option | Default | Meaning |", "|---|---|---|"]
     for name, field in group.model_fields.items():
         if field.is_required():  # the task supplies these values, which the text above the table explains
+            continue
+        if name in listed_elsewhere:
             continue
         default = field.get_default(call_default_factory=True)
         if not isinstance(default, str):
