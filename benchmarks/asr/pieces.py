@@ -6,12 +6,17 @@ Whisper invents text for silence, so silence must not reach it.
 from collections.abc import Iterable, Iterator
 
 import numpy as np
+from torch import Tensor
 
 from benchmarks.asr import pauses
 from benchmarks.asr.loading import features
 
-FRAMES_PER_SECOND = 100  # of `features.log_mel`
+FRAMES_PER_SECOND = 100  # of `features.log_mel`, and of Whisper's features
 MARGIN = 50  # frames that a piece keeps before and after its speech
+# Whisper's features are (log10(energy) + 4) / 4. The energy is clamped at 1e-10, and at 80 dB below the window's peak
+FEATURE_UNIT = 4 * np.log(10)  # in the natural logarithms that `pauses` takes
+FEATURE_FLOOR = -1.5
+FEATURE_RANGE = 2.0
 
 
 def spoken_pieces(blocks: Iterable[np.ndarray], rate: int, longest: int) -> Iterator[np.ndarray]:
@@ -37,6 +42,31 @@ def spoken_pieces(blocks: Iterable[np.ndarray], rate: int, longest: int) -> Iter
         yield from _without_silent_ends(rest, rate)
     elif len(_spoken_frames(rest, rate)):
         yield rest
+
+
+def halves(window: Tensor) -> Tensor | None:
+    """Cut a window in two, at a quiet moment near the middle of its speech.
+
+    Args:
+        window: Whisper's features [mel bins, frames].
+
+    Returns:
+        Two padded windows [2, mel bins, frames], or None if the speech may be a single word.
+    """
+    mels = FEATURE_UNIT * window.T.cpu().numpy()
+    spoken = np.flatnonzero(pauses.above_noise(mels))
+    if len(spoken) < pauses.SYLLABLE or spoken[-1] - spoken[0] < pauses.WORD:
+        return None
+    # Each half gets at least a quarter of the speech, so neither is silent
+    earliest = spoken[len(spoken) // 4]
+    latest = spoken[3 * len(spoken) // 4]
+    cut = earliest + pauses.quietest(mels[earliest:latest])
+
+    silence = max(float(window.max()) - FEATURE_RANGE, FEATURE_FLOOR)
+    padded = window.new_full((2, *window.shape), silence)
+    padded[0, :, :cut] = window[:, :cut]
+    padded[1, :, :-cut] = window[:, cut:]
+    return padded
 
 
 def _without_silent_ends(sound: np.ndarray, rate: int) -> Iterator[np.ndarray]:

@@ -84,6 +84,8 @@ class Transcription(Task):
         self.samples = len(parts.train)
         self.heldout_samples = len(parts.heldout)
         self.model_options = parse(ModelOptions, "model_options", recipe.model_options)
+        is_multilingual = self.whisper.generation.is_multilingual
+        self._trains_language = is_multilingual and "untrained_language_token" not in recipe.legacy
         self._at_once = WINDOWS_AT_ONCE[recipe.device]
         self._decoder = Decoder(self.whisper, reader.options.pack)
         self._workers = _make_workers(recipe, reader.options.workers)
@@ -100,7 +102,8 @@ class Transcription(Task):
         requests = (self._request("train", chosen.tolist(), is_for_training=True) for chosen in indices)
         for decoded in self._workers.map(self._decoder, requests):
             self._report_damage(decoded, "it is left out")
-            yield decoded.windows or self._substitute(decoded.recordings[0])
+            windows = decoded.windows or self._substitute(decoded.recordings[0])
+            yield _with_language_target(windows) if self._trains_language else windows
 
     def shard_batches(self, part: str, shard: int, shards: int) -> Iterator[Batch]:
         numbers = torch.arange(len(self.parts[part]))[shard::shards]
@@ -135,7 +138,7 @@ class Transcription(Task):
         if decoded.windows:
             for windows in split(decoded.windows, ceil(len(decoded.windows.features) / self._at_once)):
                 encoded = whisper_model.encode(model, windows.features)  # once, for the loss and for the text
-                logits = model(encoder_outputs=encoded, decoder_input_ids=windows.inputs, use_cache=False).logits
+                logits = model(encoder_outputs=encoded.output, decoder_input_ids=windows.inputs, use_cache=False).logits
                 loss += float(_summed_loss(logits, windows.targets))
                 tokens += int((windows.targets != IGNORED).sum())
                 texts += self.whisper.transcribe(model, encoded)
@@ -183,6 +186,18 @@ class Transcription(Task):
                 self._reported.add(problem)
                 self._damaged += 1
                 say(f"warning: {problem}: {consequence} (this rank has found {self._damaged:,} such so far)")
+
+
+def _with_language_target(windows: Windows) -> Windows:
+    """Add the language token, which follows the start token, to the targets.
+
+    Whisper detects the language by predicting that token, and forgets how if it gets no loss. The held-out loss leaves
+    it out, because evaluation is told the language.
+    """
+    targets = windows.targets.clone()
+    targets[:, 0] = windows.inputs[:, 1]
+    tokens = int((targets != IGNORED).sum())
+    return windows._replace(targets=targets, weight=len(targets) / tokens)
 
 
 def _summed_loss(logits: Tensor, targets: Tensor) -> Tensor:

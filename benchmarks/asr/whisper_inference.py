@@ -35,12 +35,14 @@ class Piece(NamedTuple):
         number: That of the input.
         sound: Its samples. Each input begins with a piece that has None, so that a silent one gets a result too.
         text: What Whisper has heard.
+        is_complete: False if words may be missing from that text.
     """
 
     number: int
     sample: inputs.Sample
     sound: np.ndarray | None
     text: str = ""
+    is_complete: bool = True
 
 
 class WhisperModel(TrainedModel):
@@ -119,6 +121,8 @@ class WhisperModel(TrainedModel):
             first, *others = of_input
             text = self.whisper.joined([piece.text for piece in others])
             name = first.sample.name
+            if not all(piece.is_complete for piece in others):
+                say(f"warning: {name}: words may be missing, because Whisper looped or ran out of tokens")
             prediction = Prediction({"file": name, "recognized_text": text}, f"{name}: {text}")
             yield inputs.with_cells(prediction, first.sample.cells)
 
@@ -140,15 +144,16 @@ class WhisperModel(TrainedModel):
         model = self._make_model()
         for batch in _batches(waiting, WINDOWS_AT_ONCE[self.recipe.device]):
             sounds = [piece.sound for piece in batch if piece.sound is not None]
-            texts = []
+            hypotheses = []
             if sounds:
                 log_mel = windows.log_mel(self.whisper.processor.feature_extractor, sounds).to(self.recipe.device)
-                texts = self.whisper.transcribe(model, whisper_model.encode(model, log_mel))
+                hypotheses = self.whisper.hypotheses(model, whisper_model.encode(model, log_mel))
             for piece in batch:
                 if piece.sound is None:
                     yield piece
                 else:
-                    yield piece._replace(sound=None, text=texts.pop(0))
+                    heard = hypotheses.pop(0)
+                    yield piece._replace(sound=None, text=heard.text, is_complete=heard.is_complete)
 
     def _make_model(self) -> Any:
         if (self.files / model_folder.MODEL_CONFIG).exists():

@@ -2,12 +2,14 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from copy import deepcopy
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from benchmarks.asr import pieces, whisper_loops
 from benchmarks.common import lora, pretrained
 from horovod_dpsgd.errors import RecipeError
 
@@ -15,6 +17,8 @@ ARCHITECTURE = "WhisperForConditionalGeneration"
 MULTILINGUAL_TOKENS = 51_865  # the models for English alone have one less
 TASKS = ("transcribe", "translate")
 WITHOUT_SPACES = ("zh", "yue", "ja", "th", "lo", "my", "km", "bo")  # languages that do not separate their words
+TIMESTAMPS = 1501  # the tokens after <|notimestamps|>, from 0 to 30 seconds
+MAX_HALVINGS = 4  # down to about two seconds. It bounds the time spent on a model that loops whatever it hears
 
 
 class Limits(NamedTuple):
@@ -33,6 +37,24 @@ class Limits(NamedTuple):
     @property
     def seconds(self) -> float:
         return self.samples / self.rate
+
+
+class Encoded(NamedTuple):
+    """The features [W, mel bins, frames] of some windows, and the encoder's output for them."""
+
+    features: Tensor
+    output: Any
+
+
+class Hypothesis(NamedTuple):
+    """The text of a window, or of a part of it.
+
+    Attributes:
+        is_complete: False if the decoder ran out of tokens or was stopped in a loop, so that words may be missing.
+    """
+
+    text: str
+    is_complete: bool
 
 
 class Whisper:
@@ -55,6 +77,8 @@ class Whisper:
         self.has_spaces = self.language not in WITHOUT_SPACES
         self.prompt: list[int] = _prompt(generation)
         self.end: int = processor.tokenizer.eos_token_id
+        first_timestamp = generation.no_timestamps_token_id + 1
+        self._timestamps = range(first_timestamp, first_timestamp + TIMESTAMPS)
         extractor = processor.feature_extractor
         self.limits = Limits(extractor.sampling_rate, extractor.n_samples, generation.max_new_tokens - 1)
 
@@ -99,16 +123,62 @@ class Whisper:
         at_first = generation.begin_suppress_tokens or ()
         generation.begin_suppress_tokens = [token for token in at_first if token not in first_tokens]
 
-    def transcribe(self, model: Any, encoded: Any) -> list[str]:
-        """Return the text of each window, given the output of the model's encoder."""
-        hidden: Tensor = encoded.last_hidden_state
-        frames = self.processor.feature_extractor.nb_max_frames
-        everywhere = hidden.new_ones(len(hidden), frames, dtype=torch.long)  # Whisper listens to the padding too
+    def transcribe(self, model: Any, encoded: Encoded) -> list[str]:
+        """Return only the texts of `hypotheses`."""
+        return [hypothesis.text for hypothesis in self.hypotheses(model, encoded)]
+
+    def hypotheses(self, model: Any, encoded: Encoded) -> list[Hypothesis]:
+        """Decode each window. If the decoder runs out of tokens or loops, decode that window again in shorter parts.
+
+        Whisper's own remedy for loops is sampling. That would make scores random, and would not help with languages
+        such as Bengali, in which the tokens last for only half a window.
+        """
+        hypotheses = []
+        for features, attempt in zip(encoded.features, self._generate(model, encoded), strict=True):
+            parts = self._retry_in_halves(model, features, attempt, MAX_HALVINGS)
+            text = self.joined([part.text for part in parts])
+            hypotheses.append(Hypothesis(text, all(part.is_complete for part in parts)))
+        return hypotheses
+
+    def _retry_in_halves(self, model: Any, features: Tensor, attempt: Hypothesis, halvings: int) -> list[Hypothesis]:
+        """Return the hypotheses for consecutive parts of a window, or `attempt` alone if they cannot improve on it."""
+        if attempt.is_complete or not halvings:
+            return [attempt]
+        halves = pieces.halves(features)
+        if halves is None:
+            return [attempt]
+        parts = []
+        for half, retry in zip(halves, self._generate(model, encode(model, halves)), strict=True):
+            parts += self._retry_in_halves(model, half, retry, halvings - 1)
+        if any(part.is_complete for part in parts):
+            return parts
+        return [attempt]  # joining several failures would only multiply the invented words
+
+    def _generate(self, model: Any, encoded: Encoded) -> list[Hypothesis]:
+        """Decode each window once."""
+        everywhere = torch.ones_like(encoded.features[:, 0], dtype=torch.long)  # Whisper listens to the padding too
         whole = model.get_base_model() if hasattr(model, "peft_config") else model
         whole.generation_config = self.generation  # as an argument, it would be completed from the model's own
         with pretrained.only_errors():  # transformers 5 warns of how its own Whisper calls the general `generate`
-            tokens = whole.generate(encoder_outputs=encoded, attention_mask=everywhere)
-        return [text.strip() for text in self.processor.tokenizer.batch_decode(tokens, skip_special_tokens=True)]
+            sequences = whole.generate(
+                encoder_outputs=encoded.output,
+                attention_mask=everywhere,
+                stopping_criteria=[partial(whisper_loops.are_looping, timestamps=self._timestamps)],
+                pad_token_id=self.end,
+                # Otherwise two timestamps in a row end a segment, and the whole window is decoded again
+                force_unique_generate_call=True,
+            )
+        return [self._hypothesis(sequence) for sequence in sequences.tolist()]
+
+    def _hypothesis(self, sequence: list[int]) -> Hypothesis:
+        """Turn a row of `generate` into text. Of a loop, only the first occurrence of its phrase is kept."""
+        tokens = [token for token in sequence[len(self.prompt) :] if token not in self._timestamps]
+        has_ended = self.end in tokens
+        if has_ended:
+            tokens = tokens[: tokens.index(self.end)]
+        repeated = whisper_loops.repeated_tokens(tokens)
+        text = self.processor.tokenizer.decode(tokens[: len(tokens) - repeated], skip_special_tokens=True)
+        return Hypothesis(text.strip(), is_complete=has_ended and not repeated)
 
     def joined(self, texts: Sequence[str]) -> str:
         """Return the text of a recording, given those of its pieces."""
@@ -131,9 +201,9 @@ def read_model(name: str, may_fetch: bool) -> Any:
     return model
 
 
-def encode(model: Any, features: Tensor) -> Any:
-    """Return the encoder's output for windows [W, mel bins, frames]."""
-    return model.get_encoder()(features)
+def encode(model: Any, features: Tensor) -> Encoded:
+    """Run the encoder on windows [W, mel bins, frames]."""
+    return Encoded(features, model.get_encoder()(features))
 
 
 def loading_code(is_adapter: bool, single_file: bool) -> str:

@@ -84,8 +84,8 @@ class WhisperTask(Transcription, RecordedTask):
         in_capitals = sum(each.utterance.text.isupper() for each in self.parts["train"])
         if in_capitals > MOSTLY * self.samples and not self.reader.options.lower_case:
             self.say(
-                "warning: the transcripts are in capitals, which Whisper has to learn letter by letter. It makes fewer "
-                "errors with --set data_options.lower_case=true"
+                "warning: the transcripts are in capitals, so Whisper will learn to write in capitals. To train on "
+                "them in lower case, use --set data_options.lower_case=true"
             )
 
     def samples_in_use(self) -> DataRecord:

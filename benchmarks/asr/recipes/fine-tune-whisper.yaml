@@ -16,7 +16,7 @@ warmup_epochs: 0.1
 decay: cosine
 clip_norm: 1.0
 batch_size: 16
-min_rank_batch: 4           # so batch_size grows beyond 4 ranks
+min_rank_batch: 4           # so batch_size grows beyond 4 ranks, if that leaves at least 1,000 steps
 epochs: 3
 
 log_every: 10

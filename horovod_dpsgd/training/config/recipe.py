@@ -37,6 +37,7 @@ FREE = LENGTHS | WATCHING | {
 }  # fmt: skip
 FREE_OPTIONS = {"data_options": "workers", "model_options": "activation_checkpointing"}
 LARGE_RANK_BATCH = 128  # from here on, rounding to a multiple of 8 changes a batch by at most 3 %
+ENOUGH_STEPS = 1000  # min_rank_batch does not shorten a run below this
 ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machine
 
 
@@ -54,6 +55,7 @@ Legacy = Literal[
     "frozen_embeddings",  # LoRA trains no embeddings of untrained tokens
     "unbalanced_experts",  # a mixture of experts gets no balancing loss
     "unseeded_task",  # the task is made with its script's random state, and a network keeps its default num_classes
+    "untrained_language_token",  # Whisper's language token gets no loss
 ]
 
 
@@ -332,7 +334,7 @@ class Recipe(BaseModel):
     def fit_batch(self, ranks: int, samples: float = math.inf) -> None:
         """Make the batch divisible among the ranks and their micro-batches, where the recipe allows that.
 
-        With `min_rank_batch`, each rank gets at least as many samples, if the training set has enough.
+        With `min_rank_batch`, each rank gets at least as many samples, if the training set is large enough.
         """
         if self.min_rank_batch:
             parts = 1 if self.auto_accumulate else self.accumulate
@@ -340,11 +342,19 @@ class Recipe(BaseModel):
             unit = 1
             if self.auto_accumulate and self.batch_size % ranks and share >= LARGE_RANK_BATCH:
                 unit = 8  # or it could be a prime, whose only micro-batches are single samples
-            wanted = max(unit * math.floor(share / unit + 0.5), math.ceil(self.min_rank_batch / parts))
+            minimum = min(math.ceil(self.min_rank_batch / parts), self._batch_limit(samples) / ranks / parts)
+            wanted = max(unit * math.floor(share / unit + 0.5), minimum)
             self.batch_size = ranks * parts * max(1, int(min(wanted, samples / ranks / parts)))
             self.min_rank_batch = None  # the run keeps this batch, also on another number of ranks
         if self.auto_accumulate:
             self.accumulate = math.gcd(self.accumulate, self.batch_size // ranks)
+
+    def _batch_limit(self, samples: float) -> float:
+        """Return how far `min_rank_batch` may raise the batch. In a given number of epochs, that costs steps."""
+        if self.epochs is None:
+            return math.inf
+        steps = min(ENOUGH_STEPS, self.max_steps or ENOUGH_STEPS)
+        return samples / math.ceil(steps / self.epochs)
 
     def check_learners(self, size: int, resumed: bool = False) -> None:
         """Raise RecipeError if the recipe cannot be run by `size` learners.

@@ -64,6 +64,7 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         14: _recipe_to_14,
         15: _recipe_to_15,
         16: _recipe_to_16,
+        17: _recipe_to_17,
     }
     return _apply(steps, keys, origin)
 
@@ -102,6 +103,12 @@ def _recipe_to_16(keys: Keys) -> Keys:
     return keys
 
 
+def _recipe_to_17(keys: Keys) -> Keys:
+    if keys.get("task") == "whisper":
+        keys = _with_legacy(keys, "untrained_language_token")
+    return keys
+
+
 def _with_legacy(keys: Keys, *names: str) -> Keys:
     legacy = keys.get("legacy", [])
     return keys | {"legacy": [*legacy, *names]} if isinstance(legacy, list) else keys  # else `Recipe` refuses it
@@ -130,6 +137,7 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
         11: _adding(step=0, best=None),
         14: partial(_with_upgraded_recipe, _recipe_to_14),
         15: _elastic_state_to_15,
+        17: partial(_with_upgraded_recipe, _recipe_to_17),
     }
     return _apply(steps, state, "the job's state")
 
