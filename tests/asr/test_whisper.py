@@ -59,7 +59,7 @@ def names(task, part):
 
 
 def transcripts_of(task, batch):
-    return [task.whisper.processor.tokenizer.decode(row[row != IGNORED]) for row in batch.targets]
+    return [task.whisper.processor.tokenizer.decode(row[row != IGNORED]) for row in batch.targets[:, 1:]]
 
 
 # ---- data ----
@@ -108,6 +108,17 @@ def test_the_loss_is_that_of_transformers_in_any_micro_batches(model, corpus):
     parts = task.micro_batches(batch, 3)
     losses = [task.loss(network, part) / divisor for part, divisor in zip(parts, loss_divisors(parts), strict=True)]
     torch.testing.assert_close(sum(losses), expected)
+
+
+def test_only_the_training_loss_of_a_new_multilingual_run_has_the_language_token(model, corpus, tmp_path):
+    def first_target(task):
+        return next(task.train_batches([torch.tensor([0])])).targets[0, 0]
+
+    task = whisper_task(model, corpus, data_options={"language": "de"})
+    assert first_target(task) == task.whisper.generation.lang_to_id["<|de|>"]
+    assert next(task.shard_batches("heldout", 0, 1)).decoded.windows.targets[0, 0] == IGNORED
+    assert first_target(whisper_task(model, corpus, format=16)) == IGNORED
+    assert first_target(whisper_task(save_whisper(tmp_path / "english", is_multilingual=False), corpus)) == IGNORED
 
 
 def test_workers_decode_the_same_batches_from_any_sample_rate(model, data):
@@ -250,6 +261,16 @@ def test_predict_takes_files_folders_and_tables_of_any_length(trained, tmp_path,
     (tmp_path / "parts.csv").write_text("id,file,offset,duration\n7,long.wav,0,1.7\n8,long.wav,7.7,1\n")
     parts = predict(trained, tmp_path / "parts.csv")
     assert [(row["id"], row["recognized_text"]) for row in parts] == [("7", "O: É,"), ("8", "4")]
+
+
+def test_predict_warns_if_even_a_single_word_runs_out_of_tokens(trained, corpus, tmp_path, capsys):
+    run = shutil.copytree(trained, tmp_path / "run")
+    settings = run / "export/generation_config.json"
+    settings.write_text(json.dumps(json.loads(settings.read_text()) | {"max_new_tokens": 3}))
+    predict(run, corpus / "cy/e.wav", corpus / "cy/a.wav")  # with the end token, they need 5 and 3
+    said = capsys.readouterr().err
+    assert "e.wav: words may be missing" in said
+    assert "a.wav: words may be missing" not in said
 
 
 @pytest.mark.parametrize(("rank", "target"), [(0, "folder"), (0, "model.pt"), (4, "adapter")])

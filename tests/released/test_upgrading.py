@@ -3,6 +3,7 @@
 import pytest
 import torch
 import yaml
+from conftest import REPOSITORY
 from pydantic import ValidationError
 
 from horovod_dpsgd import Topology
@@ -11,6 +12,7 @@ from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.micro_batches import MicroBatches
+from horovod_dpsgd.training.storage import upgrade
 
 KEYS = dict(task="folder", model="mlp", lr=1, batch_size=2, max_steps=1)
 STORED = KEYS | {"format": 13, "legacy": ["full_decoding"]}
@@ -45,6 +47,17 @@ def test_a_run_resumes_by_its_own_command(command):
     assert command(f"{resume} --set legacy=[full_decoding]").legacy == command(resume).legacy
     with pytest.raises(RecipeError, match="another recipe"):
         command(f"{resume} --set legacy=[class_folders_only]")
+
+
+def test_a_run_of_whisper_keeps_its_batch_and_its_loss(tmp_path):
+    recipes = REPOSITORY / "benchmarks/asr/recipes"
+    words = ["--recipe", "fine-tune-whisper", "--output", str(tmp_path), "--resume", "auto"]
+    stored = recipe_of(words, recipes).model_dump(mode="json") | dict(format=16, batch_size=64, min_rank_batch=None)
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored))
+    resumed = recipe_of(words, recipes)
+    resumed.fit_batch(ranks=16, samples=270)
+    assert (resumed.batch_size, resumed.legacy) == (64, ["untrained_language_token"])
+    assert upgrade.elastic_state({"format": 16, "recipe": stored}, {})["recipe"]["legacy"] == resumed.legacy
 
 
 @pytest.mark.parametrize("recipe", ["", "--recipe mine"])

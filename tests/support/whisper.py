@@ -17,7 +17,7 @@ SPECIAL = [f"<|{name}|>" for name in ("startoftranscript", "en", "zh", "de", "tr
 WRITTEN = {"e": "É,", "a": "4", "oh": "O:"}  # with case, a digit, an accent, and a token that Whisper suppresses
 
 
-def save_whisper(folder: Path, width: int = 32, **generation) -> Path:
+def save_whisper(folder: Path, width: int = 32, positions: int = POSITIONS, **generation) -> Path:
     import transformers
     from tokenizers.pre_tokenizers import ByteLevel
 
@@ -26,7 +26,7 @@ def save_whisper(folder: Path, width: int = 32, **generation) -> Path:
     tokenizer.add_special_tokens({"additional_special_tokens": SPECIAL})
     ends = dict.fromkeys(("bos_token_id", "eos_token_id", "pad_token_id"), tokenizer.eos_token_id)
     tokens = ends | {"decoder_start_token_id": tokenizer.convert_tokens_to_ids(SPECIAL[0])}
-    sizes = {"d_model": width, "max_source_positions": 50 * SECONDS, "max_target_positions": POSITIONS}
+    sizes = {"d_model": width, "max_source_positions": 50 * SECONDS, "max_target_positions": positions}
     for part in ("encoder", "decoder"):
         sizes |= {f"{part}_layers": 1, f"{part}_attention_heads": 2, f"{part}_ffn_dim": 2 * width}
     torch.manual_seed(0)

@@ -60,6 +60,12 @@ def test_a_batch_fits_the_users_micro_batches_and_a_small_training_set():
     assert settled("--recipe fine-tune-resnet --set min_rank_batch=16", 16, samples=100).batch_size == 96
 
 
+@pytest.mark.parametrize(("samples", "batch"), [(270, 16), (10_000, 16), (11_000, 32), (22_000, 64), (10**6, 64)])
+def test_a_recipe_in_epochs_raises_its_batch_only_if_enough_steps_remain(samples, batch):
+    recipe = settled("--recipe fine-tune-whisper", 16, REPOSITORY / "benchmarks/asr/recipes", samples)
+    assert recipe.batch_size == batch
+
+
 def test_a_built_in_recipe_resumes_a_run_that_lacks_its_new_options_by_any_path(tmp_path):
     stored = settled("--recipe fine-tune-chat", 2, NLP)
     del stored.data_options["equal_token_weights"]
