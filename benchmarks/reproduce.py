@@ -63,7 +63,7 @@ def _check(experiment: Experiment, arguments: argparse.Namespace) -> None:
     areas = [cell.net.area for cell in experiment.cells(arguments.scale) if cell.net.recipe not in WITHOUT_DATA_DIR]
     has_data = arguments.data_dir or any(word.startswith(("--data-dir", "--synthetic")) for word in arguments.more)
     if areas and not (has_data or arguments.dry_run or arguments.report_only):
-        where = "docs/data.md" if areas[0] == "cv" else f"benchmarks/{areas[0]}/README.md"
+        where = {"cv": "docs/data.md", "asr": "docs/acoustic-models.md", "nlp": "docs/text.md"}[areas[0]]
         raise UserError(f"{experiment.name} needs --data-dir; what it may hold: {where}")
 
 

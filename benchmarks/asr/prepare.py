@@ -57,7 +57,7 @@ def parser() -> RaisingParser:
     audio.add_argument(
         "--processes", type=int, default=max(1, int(cgroups.cpus())), metavar="N", help="default: one for each core"
     )
-    kaldi = _source(sources, "kaldi", from_kaldi, "Kaldi's features and alignments; files: benchmarks/asr/README.md")
+    kaldi = _source(sources, "kaldi", from_kaldi, "Kaldi's features and alignments; files: docs/acoustic-models.md")
     kaldi.add_argument(
         "--stream",
         action="append",

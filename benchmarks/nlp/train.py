@@ -3,7 +3,7 @@
     mpirun -np 16 --oversubscribe python benchmarks/nlp/train.py --recipe novels-cpu --algo dpsgd --data-dir DIR
     horovodrun -np 16 -H host1:8,host2:8 python benchmarks/nlp/train.py --algo dpsgd --data-dir DIR
 
-With no recipe, the paper's transformer on WikiText-103 (Section 4.5). The layouts of DIR: benchmarks/nlp/README.md.
+With no recipe, the paper's transformer on WikiText-103 (Section 4.5). The layouts of DIR: docs/text.md.
 Tokenize large texts first, with benchmarks/nlp/prepare.py.
 
 Tasks (--set task=NAME):

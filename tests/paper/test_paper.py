@@ -423,7 +423,7 @@ def test_reproduce_prints_what_a_cluster_is_to_run(reproduced):
         (["table-3"], "table-3 needs --data-dir"),
         (["table-3", "--demo", "--data-dir", "x"], "table-3 has no --demo"),
         (["figure-2", "table-3"], "table-3 needs --data-dir"),  # and figure-2 must not start
-        (["table-2"], "what it may hold: benchmarks/asr/README.md"),
+        (["table-2"], "what it may hold: docs/acoustic-models.md"),
         (["figure-2", "--seeds", "0"], "argument --seeds: '0'"),
         (["figure-2", "--launcher", "srun 'x"], "--launcher srun 'x: No closing quotation"),
     ],

@@ -48,7 +48,8 @@ WHISPER = SHARED | {
     "lr": 0.003,
     "eval_own": False,
 }
-RECIPES = {"cv-folders": IMAGES, "nlp-text": TEXT, "cv-elastic": IMAGES, "asr-whisper": WHISPER}
+SHARDED = TEXT | {"shard_model": True}
+RECIPES = {"cv-folders": IMAGES, "nlp-text": TEXT, "cv-elastic": IMAGES, "asr-whisper": WHISPER, "nlp-sharded": SHARDED}
 
 
 def write_data(folder: Path) -> None:
@@ -114,6 +115,8 @@ def make_samples(commit: str, scratch: Path) -> Path:
         save_whisper(folder / "whisper", width=4)
         write_corpus(folder / "vowels", speakers=("ann", "cy"), suffix="ogg")
         names.append("asr-whisper")
+    if (source / "horovod_dpsgd/training/sharding.py").exists():
+        names.append("nlp-sharded")
     for name in names:
         write_run(source, folder, name)
     pack(folder, target := SAMPLES / f"{version}-{commit}.tar.xz")

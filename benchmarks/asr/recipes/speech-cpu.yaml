@@ -3,7 +3,7 @@
 #   mpirun -np 16 --oversubscribe python benchmarks/asr/train.py --recipe speech-cpu --algo ssgd --data-dir PREPARED
 # There is no bottleneck, and the rates are far above the paper's: otherwise so narrow a model learns nothing in minutes
 # with plain SGD. As in the paper's schedule, the rate rises in the first half of the steps and falls in the second.
-# result.json also has the losses of guessing by the states' frequencies (benchmarks/asr/README.md).
+# result.json also has the losses of guessing by the states' frequencies (docs/acoustic-models.md).
 task: speech
 model: bilstm
 model_options:

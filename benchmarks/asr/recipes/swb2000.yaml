@@ -1,6 +1,6 @@
 # SWB-2000 (Switchboard and Fisher, 2000 hours) at the paper's scale, 16 learners: batch 8192, linear scaling, warm-up.
 #   mpirun -np 16 ... python benchmarks/asr/train.py --recipe swb2000 --algo dpsgd --device cuda --data-dir PREPARED
-# Both corpora are available from the LDC. benchmarks/asr/README.md says how to prepare them from Kaldi's files.
+# Both corpora are available from the LDC. docs/acoustic-models.md says how to prepare them from Kaldi's files.
 # Other batch sizes of Table 2, at the linearly scaled rate: --batch-size 2048, 4096; the baseline: --batch-size 256.
 # Other rates, as in Table 4: --lr-scale 16x, 8x, 4x (times base_lr).
 # "Not confirmed": the cited papers on IBM's speech models were not available, and the value is from memory.

@@ -1,6 +1,6 @@
 # SWB-300 (Switchboard, 300 hours) at the paper's scale, 16 learners: batch 8192 with linear scaling and warm-up.
 #   mpirun -np 16 ... python benchmarks/asr/train.py --recipe swb300 --algo dpsgd --device cuda --data-dir PREPARED
-# Switchboard is available from the LDC (LDC97S62). benchmarks/asr/README.md says how to prepare it from Kaldi's files.
+# Switchboard is available from the LDC (LDC97S62). docs/acoustic-models.md says how to prepare it from Kaldi's files.
 # Other batch sizes of Table 2, at the linearly scaled rate: --batch-size 2048, 4096; the baseline: --batch-size 256.
 # Other rates, as in Table 4: --lr-scale 16x, 8x, 4x (times base_lr).
 # "Not confirmed": the cited papers on IBM's speech models were not available, and the value is from memory.

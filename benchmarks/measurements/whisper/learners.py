@@ -19,8 +19,9 @@ from benchmarks.asr.loading.windows import IGNORED
 from benchmarks.asr.whisper_task import WhisperTask
 from benchmarks.common import pretrained
 from benchmarks.measurements.stacked.learners import SimulatedLearners
-from benchmarks.measurements.whisper.runs import MODEL, describe_machine, make_recipe, with_range
+from benchmarks.measurements.whisper.runs import MODEL, describe_machine, make_recipe
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.report.table import median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 from horovod_dpsgd.training.config.from_recipe import make_optimizer, make_schedule, make_settings
 from horovod_dpsgd.training.task import Part, Sampler
@@ -58,7 +59,8 @@ def main() -> None:
                         print(json.dumps(row), file=file)
                 of_algo.append(row["loss"])
     ratios = [dpsgd / ssgd for ssgd, dpsgd in zip(losses["ssgd"], losses["dpsgd"], strict=True)]
-    print(f"SSGD {with_range(losses['ssgd'])}, DPSGD {with_range(losses['dpsgd'])}, ratio {with_range(ratios)}")
+    for name, values in {"SSGD": losses["ssgd"], "DPSGD": losses["dpsgd"], "ratio": ratios}.items():
+        print(name, median_and_range(values, 3))
 
 
 def _save_with_window(seconds: int, folder: Path) -> None:

@@ -1,7 +1,6 @@
 """The recipe that these measurements share."""
 
 from pathlib import Path
-from statistics import median
 from typing import Any
 
 from benchmarks import asr
@@ -25,7 +24,3 @@ def make_recipe(data: Path, pack: bool = True, **keys: Any) -> Recipe:
 def describe_machine() -> str:
     versions = ", ".join(f"{name} {installed.version(name)}" for name in ("torch", "transformers", "peft"))
     return f"{machine.in_words()}; {versions}; commit {git_revision()}"
-
-
-def with_range(values: list[float]) -> str:
-    return f"{median(values):.3f} ({min(values):.3f} to {max(values):.3f})"

@@ -25,8 +25,9 @@ from benchmarks.asr.loading import features
 from benchmarks.asr.loading.windows import IGNORED, log_mel
 from benchmarks.asr.whisper_task import WhisperTask
 from benchmarks.measurements.harness import loops
-from benchmarks.measurements.whisper.runs import describe_machine, make_recipe, with_range
+from benchmarks.measurements.whisper.runs import describe_machine, make_recipe
 from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.report.table import median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 from horovod_dpsgd.training.task import Part, Sampler
 
@@ -62,7 +63,7 @@ def main() -> None:
     print(f"{describe_machine()}\n\n| | CPU seconds per step | over {PEER}'s |\n|---|---|---|")
     for name, own in seconds.items():
         ratios = [ours / theirs for ours, theirs in zip(own, seconds[PEER], strict=True)]
-        print(f"| {name} | {with_range(own)} | {with_range(ratios)} |")
+        print(f"| {name} | {median_and_range(own, 3)} | {median_and_range(ratios, 3)} |")
 
 
 def _task(data: Path, **keys: Any) -> WhisperTask:

@@ -50,7 +50,7 @@ class Corpus:
     title: str
     folders: tuple[str, ...] = ()
     words: int = 0
-    help: str = "expected is one file, or train.txt and valid.txt; for other layouts see benchmarks/nlp/README.md"
+    help: str = "expected is one file, or train.txt and valid.txt; for other layouts see docs/text.md"
 
 
 WIKITEXT = "wikitext-103"
