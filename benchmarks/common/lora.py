@@ -37,13 +37,13 @@ class PeftOptions(Options):
     """
 
     lora_alpha: PositiveInt | PositiveFloat | None = None  # None: twice the rank
-    lora_dropout: float = Field(0.0, ge=0, lt=1)
+    lora_dropout: float = Field(default=0.0, ge=0, lt=1)
     target_modules: list[str] | str = ALL_LINEAR
-    exclude_modules: list[str] | str = Field([])
-    target_parameters: list[str] = Field([])
-    modules_to_save: list[str] = Field([])
-    rank_pattern: dict[str, PositiveInt] = Field({})
-    alpha_pattern: dict[str, PositiveInt | PositiveFloat] = Field({})
+    exclude_modules: list[str] | str = Field(default=[])
+    target_parameters: list[str] = Field(default=[])
+    modules_to_save: list[str] = Field(default=[])
+    rank_pattern: dict[str, PositiveInt] = Field(default={})
+    alpha_pattern: dict[str, PositiveInt | PositiveFloat] = Field(default={})
     use_rslora: bool = False
     use_dora: bool = False
     init_lora_weights: Literal[True, "gaussian"] = True

@@ -38,11 +38,16 @@ def make_mesh(recipe: Recipe, job: Learners) -> DeviceMesh:
     process_group.ensure_default(job, torch.device("cpu"))
     backend = "cpu:gloo,cuda:nccl" if device.type == "cuda" else "gloo"
     timeout = timedelta(seconds=recipe.stall_timeout) or process_groups.TIMEOUT
+
+    def own_group(rows: Tensor) -> distributed.ProcessGroup:
+        group, _ = distributed.new_subgroups_by_enumeration(rows.tolist(), timeout, backend)
+        return cast(distributed.ProcessGroup, group)
+
     ranks = torch.tensor(members(recipe, job.node_of))  # a row for each learner
-    within, _ = distributed.new_subgroups_by_enumeration(ranks.tolist(), timeout, backend)
+    within = own_group(ranks)
     if recipe.algo != SSGD.name or len(ranks) == 1:
         return DeviceMesh.from_group(within, device.type)
-    between, _ = distributed.new_subgroups_by_enumeration(ranks.T.tolist(), timeout, backend)
+    between = own_group(ranks.T)
     return DeviceMesh.from_group([between, within], device.type, ranks, mesh_dim_names=("replicate", "shard"))
 
 
