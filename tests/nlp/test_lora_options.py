@@ -9,6 +9,7 @@ from support.inference_commands import train
 
 from benchmarks.nlp import models
 from benchmarks.nlp.models import experts
+from horovod_dpsgd.algorithms import base as algorithm
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training.config.recipe_file import parse_settings
 from horovod_dpsgd.training.startup import initial_model
@@ -77,3 +78,21 @@ def test_starting_from_an_adapter_of_another_scale_warns(tmp_path, learners, cap
         task = chat_task(base, model_options={"lora_rank": 2, "lora_alpha": alpha}, init_from=earlier)
         initial_model.make(task.recipe, task, learners, tmp_path / "next")
         assert ("lora_alpha=9" in capsys.readouterr().err) == (alpha is None)
+
+
+def test_saving_a_lora_run_copies_nothing_of_its_base(learners, tmp_path, monkeypatch):
+    task = chat_task(save_language_model(tmp_path / "base"), model_options={"lora_rank": 2})
+    model = task.make_model()
+    task.maker = lambda: model
+    copied = set()
+    copy = algorithm._copy_to_host
+
+    def note_and_copy(value):
+        if torch.is_tensor(value):
+            copied.add(value.data_ptr())
+        return copy(value)
+
+    monkeypatch.setattr(algorithm, "_copy_to_host", note_and_copy)
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    assert (run / "frozen.pt").exists()
+    assert all((p.data_ptr() in copied) == p.requires_grad for p in model.parameters())

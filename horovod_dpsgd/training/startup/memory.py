@@ -125,7 +125,10 @@ class Budget:
         fitting = [f"{option} ({_gb(need)} per rank)" for option, need in self._options().items() if need <= available]
         if not fitting:
             return "Use a smaller model, or more memory"
-        return f"This would fit: {', or '.join(fitting)}"
+        advice = f"This would fit: {', or '.join(fitting)}"
+        if self._size.trained_bytes > self._host_bytes:
+            advice += f". To train all weights, a host also needs {_gb(self._size.nbytes)} to load them"
+        return advice
 
     def _options(self) -> dict[str, int]:
         """Return the options that would save memory, with the bytes that a rank would then need."""
@@ -133,7 +136,7 @@ class Budget:
         size = self._size
         options = {}
         ranks = self._learners.fixed_group
-        if size.trained_bytes and size.nbytes <= self._host_bytes and ranks is self._learners:
+        if size.trained_bytes and ranks is self._learners:  # an elastic job cannot shard
             copies = copies_of_weights(recipe, ranks=1)  # as with the compression that `topology: auto` chooses
             learner_bytes = self._rank_bytes(copies) * self._shards
             if not recipe.shard_model and ranks.local_size > 1:
