@@ -20,7 +20,6 @@ from benchmarks.nlp.models import hugging_face, pretrained_head, vocabulary
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
-from horovod_dpsgd.training.storage import adapters
 
 EVALUATION_BATCH = 64
 
@@ -145,7 +144,8 @@ def make_classifier(encoder: str, classes: int, tuning: lora.Tuning, may_fetch: 
     """Return the encoder with a classification head. With LoRA, the head is trained in full."""
     model = hugging_face.classifier(encoder, classes, may_fetch)
     head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
-    return lora.adapted(model, tuning.lora_rank, head, options=tuning, probe=adapters.sample_logits)
+    # No probe: a short input changes some encoders for good. BigBird would switch from sparse to full attention
+    return lora.adapted(model, tuning.lora_rank, head, options=tuning)
 
 
 def grouped(batch: Batch, parts: int, device: str) -> Iterator[tuple[Tensor, Batch]]:

@@ -356,7 +356,7 @@ class LanguageTask(ShardableTask, ChecksummedTask):
 
     def make_model(self) -> nn.Module:
         model = self.maker()
-        remarks = [experts.remark_on_lora(model)]
+        remarks = [] if self.own_network else [experts.remark_on_lora(model)]
         if "unbalanced_experts" not in self.recipe.legacy:
             self.balancing_weight, remark = experts.balancing_weight(model)
             remarks.append(remark)

@@ -157,6 +157,7 @@ class Algorithm(ABC):
         gradient_backend: What averages the gradients of SSGD in the training loop: "horovod", "ddp" or "fsdp".
             Otherwise None.
         exposed_seconds: The time of the last step's communication that computation did not hide.
+        uncopied_keys: The entries of the model's state that `state_dict` does not copy, such as a frozen base.
     """
 
     name: str
@@ -165,6 +166,7 @@ class Algorithm(ABC):
     topology_name: str | None = None
     gradient_backend: str | None = None
     exposed_seconds = 0.0
+    uncopied_keys: Collection[str] = ()
 
     def __init__(
         self, optimizer: torch.optim.Optimizer, model: nn.Module, learners: Learners, settings: Settings
@@ -302,16 +304,13 @@ class Algorithm(ABC):
         if self.settings.clip_norm is not None:
             torch.nn.utils.clip_grad_norm_(self.parameters.parameters, self.settings.clip_norm)
 
-    def state_dict(self, uncopied: Collection[str] = ()) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, Any]:
         """Return a copy, in host memory, of all that this learner needs to resume exactly, except its data position.
 
         Call it between steps, after `settle`.
-
-        Args:
-            uncopied: Keys of the model's state dict that refer to its own tensors instead, such as a frozen base.
         """
         model = dict(self.model.state_dict())
-        for key in model.keys() - uncopied:
+        for key in model.keys() - self.uncopied_keys:
             model[key] = copy_state(model[key])
         optimizer = copy_state(self.optimizer.state_dict())
         return {"format": FORMAT, "algorithm": self.name, "step": self.step, "model": model, "optimizer": optimizer}

@@ -2,7 +2,7 @@
 
 import hashlib
 from abc import abstractmethod
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -272,8 +272,8 @@ class Decentralized(Adaptable):
         self.step = step
         self._restart_exchanges()
 
-    def state_dict(self, uncopied: Collection[str] = ()) -> dict[str, Any]:
-        return super().state_dict(uncopied) | self.own_state()
+    def state_dict(self) -> dict[str, Any]:
+        return super().state_dict() | self.own_state()
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         state = upgrade.algorithm_state(state)

@@ -7,9 +7,14 @@ import torch
 from conftest import error_line
 from support.inference_commands import train
 
+from benchmarks.common import lora
 from benchmarks.nlp import models
+from benchmarks.nlp.encoder_task import make_classifier
+from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.nlp.models import experts
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.config.recipe_file import parse_settings
 from horovod_dpsgd.training.startup import initial_model
 from nlp.test_pretrained import chat_task, save_language_model, save_tokenizer, transformers
@@ -77,3 +82,46 @@ def test_starting_from_an_adapter_of_another_scale_warns(tmp_path, learners, cap
         task = chat_task(base, model_options={"lora_rank": 2, "lora_alpha": alpha}, init_from=earlier)
         initial_model.make(task.recipe, task, learners, tmp_path / "next")
         assert ("lora_alpha=9" in capsys.readouterr().err) == (alpha is None)
+
+
+def test_adapters_leave_big_bird_its_sparse_attention(tmp_path):
+    config = transformers.BigBirdConfig(vocab_size=80, hidden_size=12, intermediate_size=8, num_hidden_layers=1)
+    transformers.BigBirdModel(config).save_pretrained(tmp_path)
+    model = make_classifier(str(tmp_path), 2, lora.Tuning(pretrained=True, lora_rank=2), may_fetch=False)
+    assert model.bert.attention_type == "block_sparse"
+
+
+INJECTED = """
+import peft
+from torch import nn
+
+def make(vocabulary, lora_alpha):
+    model = nn.Sequential(nn.Embedding(vocabulary, 4), nn.Linear(4, vocabulary))
+    return peft.inject_adapter_in_model(peft.LoraConfig(lora_alpha=lora_alpha, target_modules=["1"]), model)
+"""
+
+
+def test_a_users_network_may_inject_its_own_adapters(tmp_path):
+    (tmp_path / "injected.py").write_text(INJECTED)
+    recipe = Recipe(
+        task="text", model=f"{tmp_path}/injected.py:make", model_options={"lora_alpha": 3}, synthetic=True,
+        data_options={"block_size": 8, "vocabulary": 300}, lr=0.1, batch_size=2, max_steps=1,
+    )  # fmt: skip
+    assert LanguageTask(recipe).make_model().peft_config["default"].lora_alpha == 3
+
+
+def test_an_algorithm_may_override_state_dict_and_the_base_is_not_copied(tmp_path, learners, monkeypatch):
+    inherited = DPSGD.state_dict
+    is_copied = {}
+
+    def state_dict(self):
+        state = inherited(self)
+        for name, weight in self.model.named_parameters():
+            is_copied[name] = state["model"][name].data_ptr() != weight.data_ptr()
+        return state
+
+    monkeypatch.setattr(DPSGD, "state_dict", state_dict)
+    base = save_language_model(tmp_path / "base")
+    task = chat_task(base, model_options={"lora_rank": 2, "trained_tokens": []}, algo="dpsgd")
+    train(task.recipe, task, learners, tmp_path / "run")
+    assert is_copied and is_copied == {name: "lora_" in name for name in is_copied}

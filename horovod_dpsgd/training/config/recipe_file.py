@@ -17,7 +17,7 @@ RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
 LORA = ("lora_alpha", "lora_dropout", "use_rslora", "use_dora", "init_lora_weights")  # these name no layers
 # The model_options that apply to any model of a task
-TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype", *LORA)
+TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
 # A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
 SETTLED = ("legacy", "data_version", "device", "fast_kernels")
 
@@ -40,8 +40,8 @@ def load(
     * The device "auto" leaves that key unset. A resumed run then keeps its device.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
     * An overridden batch_size or accumulate is final: it drops min_rank_batch or auto_accumulate.
-    * Another model drops the file's model_options, except for `TUNING`. A pretrained one drops its tokenizer too.
-      A model FILE.py:NAME drops them all.
+    * Another model drops the file's model_options, except for `TUNING` and, with built-in adapters, `LORA`.
+      A pretrained one drops its tokenizer too. A model FILE.py:NAME drops them all.
 
     Raises RecipeError, in one line, for a file that is missing or not YAML, an unknown key, or an impossible value.
 
@@ -145,8 +145,12 @@ def _drop_new_keys(keys: dict[str, Any], stored: Recipe) -> None:
 def _drop_own_model(keys: dict[str, Any], overrides: dict[str, Any]) -> None:
     """Remove what belongs to the file's own model."""
     options = keys.get("model_options")
+    if not isinstance(options, dict):
+        options = {}
     data = keys.get("data_options")
-    kept = {key: options[key] for key in TUNING if isinstance(options, dict) and key in options}
+    kept = {key: options[key] for key in TUNING if key in options}
+    if kept.get("pretrained") and kept.get("lora_rank") and not is_model_file(keys.get("model")):
+        kept |= {key: options[key] for key in LORA if key in options}  # in other recipes, these names are the user's
     if is_model_file(overrides["model"]):
         if kept.get("pretrained"):
             keys.pop("freeze_batch_norm", None)

@@ -161,9 +161,8 @@ class FixedCoordinator(Coordinator):
         """Return the algorithm's state for this rank's file of a checkpoint, without LoRA's frozen base."""
         state = self.state
         base = self.learners.without_timeout().by_first(partial(model_folder.base_weights, state.folder, state.model))
-        if not base:
-            return self.algorithm.state_dict()
-        saved = self.algorithm.state_dict(uncopied=base)
+        self.algorithm.uncopied_keys = base
+        saved = self.algorithm.state_dict()
         frozen_base.leave_out(saved, base, state.folder if self._writes_base else None)
         self._writes_base = False
         return saved

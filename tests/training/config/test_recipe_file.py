@@ -284,6 +284,15 @@ def test_another_model_stays_pretrained_and_gets_its_own_tokenizer(folder):
     assert load(folder, file, model="other", model_options={"pretrained": False}).data_options == file["data_options"]
 
 
+def test_another_model_keeps_the_options_of_lora_but_not_a_users_of_the_same_name(folder):
+    def kept(model, **options):
+        return load(folder, BASE | {"model": model, "model_options": options}, model="other").model_options
+
+    assert kept("hf:base", pretrained=True, lora_rank=4, lora_alpha=9)["lora_alpha"] == 9
+    assert "lora_alpha" not in kept("net.py:Net", pretrained=True, lora_rank=4, lora_alpha=9)
+    assert "lora_alpha" not in kept("mlp", lora_alpha=9)
+
+
 def test_a_resumed_run_ignores_keys_that_a_built_in_recipe_has_gained(tmp_path):
     stored = Recipe(**BASE, data_options={"old": 1})
     gained = BASE | {"clip_norm": 2.0, "data_options": {"old": 1, "new": 2}}
