@@ -133,9 +133,10 @@ def _average_in_segments(tensors: Sequence[Tensor], learners: Learners, dtype: t
     """Take a mean segment by segment, so that only one is in host memory at a time."""
     numel = sum(t.numel() for t in tensors)
     segments = views_by_bucket(tensors, coded_mean.segment_length(numel // 2))
+    is_logging = learners.whereabouts.of_job.rank == 0  # each shard of a model has its own `learners`
     logged_at = time.monotonic()
     for done, segment in enumerate(segments):
-        if learners.rank == 0 and time.monotonic() > logged_at + LOG_SECONDS:
+        if is_logging and time.monotonic() > logged_at + LOG_SECONDS:
             logged_at = time.monotonic()
             log.warning("a mean of the weights is %d %% done", 100 * done // len(segments))
         _scatter(learners.flat_mean(segment, dtype, is_coded), segment)
