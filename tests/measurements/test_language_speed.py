@@ -26,6 +26,6 @@ def test_ratios_are_taken_within_a_round(capsys):
     turns = iter(Measured(done, 1, 2 * done) for done in (10, 5, 40, 10, 30, 30))
     report(Comparison("chats", "tokens", {"ours": turns.__next__, "theirs": turns.__next__}), 3)
     assert capsys.readouterr().out.splitlines()[-2:] == [
-        "| ours | 30 (10 to 40) |  | 50 % |",
-        "| theirs | 10 (5 to 30) | 2.00 (1.00 to 4.00) | 50 % |",
+        "| ours | 30 (10 - 40) |  | 50 % |",
+        "| theirs | 10 (5 - 30) | 2.00 (1.00 - 4.00) | 50 % |",
     ]
