@@ -11,6 +11,7 @@ from horovod_dpsgd.diagnostics import dynamics, intervals
 from horovod_dpsgd.diagnostics.derivatives import same_draws
 from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.pytorch.batches import Batch, collected, count_samples, to_device
+from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.task import Task
 
@@ -36,7 +37,13 @@ def measure(
     with restored(algorithm.model.buffers()), same_draws(algorithm.parameters):
         share = _share(algorithm, recipe, task, step, samples)
         batches = list(share) if hessian else share  # the Hessian needs several passes
-        return dynamics.measure(algorithm, loss, micro_batches, batches, lr, samples is not None, hessian)
+        measured = dynamics.measure(algorithm, loss, micro_batches, batches, lr, samples is not None, hessian)
+    # These are n^-2 times a sum over n learners, but `dynamics` counts each rank as a learner
+    ranks_per_learner = len(members(recipe, algorithm.learners.node_of)[0])
+    for name in measured:
+        if name.startswith(("weight_variance", "noise_2_hessian")):
+            measured[name] *= ranks_per_learner
+    return measured
 
 
 def _share(algorithm: Algorithm, recipe: Recipe, task: Task, step: int, samples: int | None) -> Iterator[Batch]:

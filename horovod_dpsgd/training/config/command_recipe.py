@@ -12,7 +12,7 @@ from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.system.processes import environment_local_rank, is_elastic
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.topology import Matching
+from horovod_dpsgd.topology import Hierarchical, Matching
 from horovod_dpsgd.training.config import recipe_file, topology_choice
 from horovod_dpsgd.training.config.arguments import parser
 from horovod_dpsgd.training.config.recipe import Recipe, check_resumable
@@ -79,8 +79,8 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
             stored.device = overrides["device"]
         elif not torch.cuda.is_available():
             stored.device = overrides["device"] = "cpu"
-        if stored.auto_topology:  # a fixed group may have made the choice
-            unchosen = topology_choice.undone(dict(stored))
+        if stored.auto_topology and (stored.auto_keys or stored.topology == Hierarchical.name):  # for a fixed group
+            unchosen = topology_choice.undone(dict(stored), original=dict(stored))
             overrides = unchosen | overrides
             stored = stored.model_copy(update=unchosen | {"topology": Matching.name, "auto_topology": True})
     name, text = (args.recipe, "") if args.recipe else (begun_with, of_job)

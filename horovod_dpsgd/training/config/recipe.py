@@ -289,7 +289,9 @@ class Recipe(BaseModel):
     def may_have_several_ranks(self) -> bool:
         """Whether `ranks_per_learner` may be more than 1."""
         is_taken = "ranks_per_learner" in ALGORITHMS[self.algo].takes and self.topology != "hierarchical"
-        return is_taken and not (self.mix_moments or self.diagnostics)
+        if self.diagnostics and "ranks_per_learner" not in self.auto_keys:  # any run of "auto" may resume with them
+            return False
+        return is_taken and not self.mix_moments
 
     def _check_sharding(self, takes: Collection[str]) -> None:
         if "shard_model" not in takes:

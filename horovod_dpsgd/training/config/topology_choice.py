@@ -14,7 +14,6 @@ from pydantic import ValidationError
 from torch import nn
 
 from horovod_dpsgd.algorithms import auto_topology
-from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.job.placement import are_hosts_equal
 from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
@@ -24,7 +23,7 @@ UNSET: dict[str, Any] = {"compression": "none", "ranks_per_learner": None}  # "a
 
 def settle(recipe: Recipe, model: nn.Module, node_of: Sequence[int]) -> None:
     """Write the choice for a new run of a fixed group into its recipe, which has `matching` until then."""
-    if not recipe.auto_topology or recipe.auto_keys:
+    if not recipe.auto_topology or recipe.auto_keys or recipe.topology != Matching.name:
         return
     weights = sum(p.numel() for p in model.parameters() if p.requires_grad)
     choice = _choose(recipe, node_of, weights)
@@ -84,31 +83,50 @@ def fit_to_hosts(recipe: Recipe, node_of: Sequence[int]) -> None:
         recipe.ranks_per_learner = math.gcd(recipe.ranks_per_learner, *Counter(node_of).values())
 
 
-def undone(keys: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the keys that turn an earlier run's choice back into "auto". There are none if it has made no choice."""
+def undone(keys: Mapping[str, Any], original: Mapping[str, Any] | None = None) -> dict[str, Any]:
+    """Return the keys that turn an earlier run's choice back into "auto". A value that the user has edited stays.
+
+    Args:
+        original: The keys with which that run has trained. Without them, an edit is recognized only if "auto" cannot
+            have chosen its value.
+    """
     chosen = keys.get("auto_keys", [])
-    if not keys.get("auto_topology") or not isinstance(chosen, list):  # `Recipe` refuses anything but a list
+    if not isinstance(chosen, list):  # `Recipe` refuses it
         return {}
-    unset = {key: value for key, value in UNSET.items() if key in chosen}
-    chosen_compression = auto_topology.COMPRESSION
+    if not keys.get("auto_topology"):
+        return {"auto_keys": []}
+    if not (original and original.get("auto_topology") and original.get("auto_keys") == chosen):
+        original = _likely_choice(keys, chosen)
+
+    changes: dict[str, Any] = {"auto_topology": False, "auto_keys": []}
+    if keys.get("topology", Matching.name) == original.get("topology"):
+        changes["topology"] = AUTO
+    for key, unset in UNSET.items():
+        if key in chosen and keys.get(key) == original.get(key):
+            changes[key] = unset
+    return changes
+
+
+def _likely_choice(keys: Mapping[str, Any], chosen: list[str]) -> dict[str, Any]:
+    """Return the result of `_choose` that sets the keys `chosen`, and is closest to a stored recipe."""
     if "ranks_per_learner" in chosen:
-        chosen_compression = auto_topology.HOST_COMPRESSION
-    if keys.get("compression") != chosen_compression:
-        unset.pop("compression", None)  # the user has edited the file
-    return {"topology": AUTO, "auto_topology": False, "auto_keys": [], **unset}
+        choice: dict[str, Any] = {"topology": Matching.name, "compression": auto_topology.HOST_COMPRESSION}
+        if keys.get("ranks_per_learner") not in (1, "host"):
+            choice["ranks_per_learner"] = keys.get("ranks_per_learner")
+        return choice
+    is_compressed = keys.get("compression", "none") != "none"
+    if is_compressed and (chosen or keys.get("topology") == Hierarchical.name):
+        return {"topology": Hierarchical.name, "compression": auto_topology.COMPRESSION}
+    return {} if chosen else {"topology": Matching.name}
+
+
+def has_other_choice(keys: Mapping[str, Any], stored: Recipe) -> bool:
+    """Return whether a resumed run has replaced the choice in its recipe file, which an earlier run has written."""
+    return any(keys.get(key) != getattr(stored, key) for key in ("topology", *UNSET))
 
 
 def kept(keys: Mapping[str, Any], stored: Recipe) -> dict[str, Any]:
-    """Return the keys that "auto" stands for in a resumed run: those that the run has. Else there are none.
-
-    Raises:
-        RecipeError: If `keys` ask for diagnostics, and the run's choice rules them out.
-    """
-    if keys.get("diagnostics") and "ranks_per_learner" in stored.auto_keys and stored.ranks_per_learner != 1:
-        raise RecipeError(
-            "--diagnostics needs one rank per learner, but topology auto has made each host of this run one learner: "
-            "resume without it, or start a new run from these weights with --init-from RUN --diagnostics"
-        )
+    """Return the keys that "auto" stands for in a resumed run: those that the run has. Else there are none."""
     if keys.get("topology") != AUTO:
         return {}
     choice = {key: getattr(stored, key) for key in ("topology", "auto_topology", "auto_keys")}

@@ -14,6 +14,7 @@ from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
+from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training.config import topology_choice
@@ -175,9 +176,8 @@ class FixedCoordinator(Coordinator):
         state = self.state
         learners = self.learners
         state.check_resume(str(manifest.folder), manifest.step, manifest.data)
-        if manifest.fits(members(self.recipe, learners.node_of)):
-            saved = checkpoint.load(manifest, learners)
-        else:
+        saved = self._read_own(manifest)
+        if saved is None:
             saved = self._read_mean(manifest)
             saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
@@ -185,6 +185,21 @@ class FixedCoordinator(Coordinator):
         state.load_state_dict(upgrade.run_state(saved))
         self._load_algorithm(saved["algorithm"], manifest)
         state.step = manifest.step
+
+    def _read_own(self, manifest: checkpoint.Manifest) -> dict[str, Any] | None:
+        """Return the state that this rank has saved, or None if the job's ranks now form other learners."""
+        ranks_by_learner = members(self.recipe, self.learners.node_of)
+        if not manifest.fits(ranks_by_learner):
+            return None
+        saved = checkpoint.load(manifest, self.learners)
+        if "ranks_per_learner" in self.recipe.auto_keys and not self.recipe.shard_model:
+            # The manifest does not say which ranks were one learner, but only those have had the same gradients
+            states = saved["algorithm"]["optimizer"]["state"].values()
+            moments = [state["exp_avg"] for state in states if "exp_avg" in state]
+            checksums = self.learners.without_timeout().gather(checksum(moments))
+            if any(checksums[rank] != checksums[ranks[0]] for ranks in ranks_by_learner for rank in ranks):
+                return None
+        return saved
 
     def _read_mean(self, manifest: checkpoint.Manifest) -> dict[str, Any]:
         """Return the state to resume from if the checkpoint was saved by other ranks than the job has now."""

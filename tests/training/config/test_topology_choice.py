@@ -1,11 +1,12 @@
 """`topology: auto` in recipes: a run chooses once, a resume keeps the choice, and a new run chooses again."""
 
+import json
+
 import pytest
 import torch
 import yaml
 from conftest import REPOSITORY
 
-from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training.config import command_recipe, topology_choice
 
 LARGE = torch.nn.Linear(1000, 1000, device="meta")
@@ -128,8 +129,33 @@ def test_a_new_run_with_a_stored_recipe_chooses_again(tmp_path, options, node_of
 
 
 @pytest.mark.parametrize("again", ["", "--recipe fine-tune-resnet"])
-def test_host_learners_refuse_diagnostics_at_a_resume_with_advice_that_works(tmp_path, again):
+def test_host_learners_resume_with_diagnostics(tmp_path, again):
     (tmp_path / "config.yaml").write_text(started("--recipe fine-tune-resnet").text())
-    with pytest.raises(RecipeError, match="--init-from RUN --diagnostics"):
-        read(f"{again} --output {tmp_path} --resume --diagnostics")
+    assert choice(read(f"{again} --output {tmp_path} --resume --diagnostics")) == HOSTS
     assert choice(started(f"{again} --init-from {tmp_path} --diagnostics")) == QUARTERS
+
+
+@pytest.mark.parametrize(
+    ("options", "edits", "has_result", "expected"),
+    [
+        ("", {"topology": "ring"}, False, ("ring", "none", None)),
+        ("", {"topology": "hierarchical", "compression": 8}, False, ("hierarchical", 8, None)),
+        (SGD, {"topology": "matching"}, False, PAIRS),
+        ("", {"ranks_per_learner": 1}, False, ("hierarchical", 4, 1)),
+        ("", {"ranks_per_learner": "host"}, False, ("matching", "none", "host")),
+        ("", {"ranks_per_learner": 2}, True, ("matching", "none", 2)),
+        ("", {"auto_topology": False}, False, ("matching", 16, 4)),
+        ("", {}, True, HOSTS),
+        ("--diagnostics", {"diagnostics": False}, False, HOSTS),
+    ],
+)
+def test_an_edited_recipe_starts_a_run_and_resumes_it(tmp_path, options, edits, has_result, expected):
+    keys = started(f"--recipe fine-tune-resnet {options}", (0, 1) * 4).model_dump(mode="json")
+    (tmp_path / "config.yaml").write_text(yaml.dump(keys | edits))
+    if has_result:
+        (tmp_path / "result.json").write_text(json.dumps({"config": keys}))
+    command = f"--recipe {tmp_path}/config.yaml --output {tmp_path}/new --resume auto"
+    new = started(command)
+    (tmp_path / "new").mkdir()
+    (tmp_path / "new/config.yaml").write_text(new.text())
+    assert choice(new) == choice(read(command)) == expected
