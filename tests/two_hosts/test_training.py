@@ -76,7 +76,7 @@ def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded
     assert 2 * whole["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 16, rel=0.01)
 
     train("parts", 5)
-    _, parts = train("parts", 12, "--resume")
+    _, parts = train("parts", 12, "--resume", "--diagnostics", "--set", "diagnostics_samples=64")
     assert parts["heldout"] == whole["heldout"]
     assert parts["consensus_distance"] == whole["consensus_distance"] > 0
 
