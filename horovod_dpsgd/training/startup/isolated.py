@@ -7,9 +7,11 @@ import fcntl
 import os
 import signal
 import stat
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
+from pathlib import Path
 from typing import NoReturn, TypeVar
 
 import torch
@@ -37,8 +39,7 @@ def call(check: Callable[[], Result]) -> Result:
             _answer(check, sender)
         try:
             sender.close()
-            if not receiver.poll(TIMEOUT):
-                raise CheckFailed(f"it took more than {TIMEOUT:g} seconds")
+            _wait(receiver, child)
             result: Result | CheckFailed = receiver.recv()
         except EOFError:
             raise CheckFailed("its process has crashed") from None
@@ -51,10 +52,30 @@ def call(check: Callable[[], Result]) -> Result:
     return result
 
 
+def bytes_written(process: int) -> int:
+    """Return how much a process has written to disks, or 0 if the kernel does not count that."""
+    try:
+        lines = Path(f"/proc/{process}/io").read_text().splitlines()
+    except OSError:
+        return 0
+    return sum(int(line.split()[1]) for line in lines if line.startswith("write_bytes:"))
+
+
+def _wait(receiver: Connection, child: int) -> None:
+    """Wait for the answer. A process that is still writing gets more time, or training would find half of its files."""
+    written = 0
+    while not receiver.poll(TIMEOUT):
+        before = written
+        written = bytes_written(child)
+        if written == before:
+            raise CheckFailed(f"it took more than {TIMEOUT:g} seconds")
+
+
 def _answer(check: Callable[[], object], sender: Connection) -> NoReturn:
     try:
         end_with_parent()
         _detach_files(keep=sender.fileno())
+        sys.dont_write_bytecode = True  # `bytes_written` should count only the files of the user's code
         torch.set_num_threads(1)  # OpenMP would wait for the threads of the parent
         torch.cuda.is_available = lambda: False  # CUDA fails after a fork, also for a loader's pin_memory
         sender.send(check())

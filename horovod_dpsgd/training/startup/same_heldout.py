@@ -6,6 +6,7 @@ it calls `main`. Any of these can make one process train on what another holds o
 
 import json
 import math
+import os
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -151,11 +152,16 @@ def _read(path: Path) -> Sketch:
 def _read_samples(task: Task, shards: int) -> Sketch:
     seed_everything(0)  # for a loader that shuffles
     sketch: Sketch = defaultdict(list)
-    for batch in islice(task.shard_batches("heldout", 0, shards), MAX_BATCHES):
+    written = isolated.bytes_written(os.getpid())
+    batches = iter(task.shard_batches("heldout", 0, shards))
+    for batch in islice(batches, MAX_BATCHES):
         for name, field in _fields(collected(batch), ""):
             sketch[f"shard 0 of {shards}: {name}"] += _projections(field[:SAMPLES])
         if any(len(values) >= SAMPLES for values in sketch.values()):
             break
+    if isolated.bytes_written(os.getpid()) > written:  # the task may be filling a cache, which evaluations will read
+        for _ in batches:
+            pass
     return {name: values[:SAMPLES] for name, values in sketch.items()}
 
 

@@ -3,6 +3,7 @@
 import os
 import socket
 import threading
+import time
 
 import pytest
 
@@ -34,3 +35,9 @@ def test_a_check_that_hangs_is_ended(monkeypatch):
     monkeypatch.setattr(isolated, "TIMEOUT", 0)
     with pytest.raises(isolated.CheckFailed, match="took more than"):
         isolated.call(threading.Event().wait)
+
+
+def test_a_check_that_still_writes_is_not_ended(monkeypatch):
+    monkeypatch.setattr(isolated, "TIMEOUT", 0)
+    monkeypatch.setattr(isolated, "bytes_written", lambda _: time.monotonic_ns())
+    assert isolated.call(lambda: time.sleep(0.02)) is None

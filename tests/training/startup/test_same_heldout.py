@@ -1,5 +1,6 @@
 """A task is made under the run's seed, and one whose held-out data differ nevertheless gets a warning."""
 
+import os
 import random
 from types import SimpleNamespace
 
@@ -9,7 +10,7 @@ import torch
 
 from horovod_dpsgd.job.seeds import seed_everything
 from horovod_dpsgd.training import Recipe, Task
-from horovod_dpsgd.training.startup import same_heldout, seeded
+from horovod_dpsgd.training.startup import isolated, same_heldout, seeded
 from horovod_dpsgd.training.storage import upgrade
 
 KEYS = dict(task="table", model="mlp", lr=1, batch_size=2, epochs=1)
@@ -139,3 +140,19 @@ def test_the_comparison_consumes_no_random_numbers():
     torch.manual_seed(1)
     same_heldout.sketch_of(tasks[1])
     assert tasks[1].draw() == expected
+
+
+def test_a_cache_on_disk_is_not_left_half_filled(tmp_path, monkeypatch):
+    class Caching(Table):
+        def shard_batches(self, part, shard, shards):
+            for index, batch in enumerate(super().shard_batches(part, shard, shards)):
+                torch.save(batch, tmp_path / f"{index}.pt")
+                yield batch
+
+    written = isolated.bytes_written(os.getpid())
+    (tmp_path / "probe").write_text("counted?")
+    if isolated.bytes_written(os.getpid()) == written:
+        pytest.skip("the kernel does not count writes to this file system")
+    monkeypatch.setattr(same_heldout, "SAMPLES", 16)
+    assert same_heldout.sketch_of(Caching())
+    assert len(list(tmp_path.glob("*.pt"))) == 3
