@@ -1,6 +1,7 @@
 """Cut a task's batches into micro-batches, and weight their losses."""
 
 import inspect
+from collections.abc import Callable
 
 from horovod_dpsgd.pytorch import batches
 from horovod_dpsgd.pytorch.batches import Batch
@@ -53,9 +54,18 @@ def _overrides_method(task: Task) -> bool:
         arguments = inspect.signature(method).bind("batch", "parts").arguments
     except (TypeError, ValueError):
         return False
-    if "parts" in arguments:
+    if "parts" in arguments or _uses_method(method):  # as in `super().micro_batches(...)`
         return True
     for name, function in inspect.getmembers(type(task), inspect.isfunction):
-        if name != "micro_batches" and "micro_batches" in inspect.unwrap(function).__code__.co_names:
+        if name != "largest_batch" and _uses_method(function):
+            say_once(
+                f"the task's {name} uses micro_batches, so the training loop takes that for a helper and does not "
+                "call it. To override Task.micro_batches, name its second parameter `parts`"
+            )
             return False
     return True
+
+
+def _uses_method(function: Callable[..., object]) -> bool:
+    code = getattr(inspect.unwrap(function), "__code__", None)
+    return code is not None and "micro_batches" in code.co_names

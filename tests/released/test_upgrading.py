@@ -86,3 +86,16 @@ def test_micro_batches_is_called_only_if_it_overrides_the_method(member, parts):
     members = dict.fromkeys(Task.__abstractmethods__) | {"micro_batches": member}
     task = type("Own", (Task,), members)()
     assert len(MicroBatches(task).cut((torch.ones(4),), 2)) == parts
+
+
+def test_a_task_may_call_its_own_override_of_micro_batches():
+    class Own(Task):
+        make_model = train_batches = shard_batches = loss = None
+
+        def micro_batches(self, batch, count):
+            return super().micro_batches(batch, 2 * count)
+
+        def score(self, model, batch):
+            return self.micro_batches(batch, 1)
+
+    assert len(MicroBatches(Own()).cut((torch.ones(4),), 2)) == 4
