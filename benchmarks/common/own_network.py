@@ -48,13 +48,18 @@ def _was_in_package(recipe: Recipe) -> bool:
 
     As a plain script, the file might find other modules of the same names.
     """
+    code = _stored_loading_code(recipe)
+    return "make_network = copies." in code and PLAIN_SCRIPT not in code  # 0.8.0 had only plain scripts, and no copies
+
+
+def _stored_loading_code(recipe: Recipe) -> str:
+    """Return the text that tells how the run of the weights has built its network, or "" if there is none."""
     run = recipe.stored_run
     if not run and recipe.init_from:
         run = saved_model.run_around(recipe.init_from)
     if not run or not (run / FOLDER / LOADING).is_file():
-        return False
-    code = (run / FOLDER / LOADING).read_text(errors="replace")
-    return "make_network = copies." in code and PLAIN_SCRIPT not in code  # 0.8.0 had only plain scripts, and no copies
+        return ""
+    return (run / FOLDER / LOADING).read_text(errors="replace")
 
 
 def warn_of_changes(recipe: Recipe, copies: Path) -> None:
@@ -92,19 +97,20 @@ class OwnNetwork:
             self._candidates = network_arguments.candidates(
                 self._signature, sizes, outputs, recipe.model_options, prefers_default="unseeded_task" in recipe.legacy
             )
+        self._names_outputs = outputs in self._signature.parameters
 
         # What the first `build` finds out
         self._arguments: dict[str, Any] = self._candidates[0]
         self._container = ""  # the type of an output that holds more than the logits
         self._targets = ""  # the parameter of `forward` without which some logits are missing
         self._spare_logits = 0  # beyond those that the data need, as a padded vocabulary has
+        self._allows_padding = False
         self._is_tried = False
         self._made_weights = WeakValueDictionary[int, Tensor]()  # by their ids
 
     def build(self) -> nn.Module:
         """Return a new network on the recipe's device, which returns logits. Raises RecipeError if it has none."""
-        with self._imported.files.watching():
-            model = self._build_by_any_arguments()
+        model = self._build_by_any_import()
         if self._container:
             with self._code.explaining(f"the logits cannot be taken from its {self._container}"):  # as for TorchScript
                 network_outputs.return_logits(model)
@@ -125,13 +131,34 @@ class OwnNetwork:
 
     # ---- building ----
 
+    def _build_by_any_import(self) -> nn.Module:
+        """A file may run as a plain script, and need its package only when the network is built or called."""
+        try:
+            return self._build_by_any_arguments()
+        except RecipeError as error:
+            script = self._imported.placement
+            if not script.is_plain_script:
+                raise
+            script_error = error
+        try:
+            with network_loader.seeded(self._recipe.seed):
+                self._code.import_from_package()
+            return self._build_by_any_arguments()
+        except RecipeError:
+            if script.lacks_package(script_error.__cause__):
+                raise
+        raise script_error
+
     def _build_by_any_arguments(self) -> nn.Module:
+        self._imported = self._code.imported()
         errors: list[RecipeError] = []
-        for arguments in self._candidates:
+        for arguments, allows_padding in self._attempts():
             self._arguments = arguments
+            self._allows_padding = allows_padding
             rewind = random_state.remember()
             try:
-                model = self._build(self._code.load())
+                with self._imported.files.watching():
+                    model = self._build(self._code.load())
             except RecipeError as error:
                 errors.append(error.with_traceback(None))
                 rewind()
@@ -139,6 +166,15 @@ class OwnNetwork:
                 self._candidates = [arguments]
                 return model
         raise next((error for error in errors if "unexpected keyword" not in str(error)), errors[-1])
+
+    def _attempts(self) -> list[tuple[dict[str, Any], bool]]:
+        """Return the arguments to try, each with whether their network may have spare logits."""
+        attempts = [(arguments, self._may_be_padded) for arguments in self._candidates]
+        is_size_ambiguous = len(attempts) > 1 and not self._names_outputs
+        if self._may_be_padded and is_size_ambiguous and "drop_spare_logits" not in _stored_loading_code(self._recipe):
+            # Too many logits may only mean that the function has ignored this name for their number
+            return [(arguments, False) for arguments in self._candidates] + attempts
+        return attempts
 
     def _build(self, function: Callable[..., Any]) -> nn.Module:
         with self._code.explaining(f"{call_code(self._code.name, **self._arguments)} has failed"):
@@ -159,7 +195,7 @@ class OwnNetwork:
             network_outputs.pass_targets(model, targets)
             found = self._shape_of_logits(model)
         expected = list(self._output_shape)
-        if self._may_be_padded and isinstance(found, list) and found[:-1] == expected[:-1]:
+        if self._allows_padding and isinstance(found, list) and found[:-1] == expected[:-1]:
             self._spare_logits = max(0, found[-1] - expected[-1])
             expected[-1] += self._spare_logits
         if found != expected:

@@ -1,6 +1,7 @@
 """Load a function or class that the user names as FILE.py:NAME."""
 
 import os
+import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -22,6 +23,7 @@ class Imported(NamedTuple):
     module: ModuleType
     placement: Placement
     files: UserFiles
+    earlier_modules: frozenset[str]
 
 
 _imported: dict[Path, Imported] = {}
@@ -49,6 +51,13 @@ class UserCode:
             if self.file not in _imported:
                 _imported[self.file] = _import(self.file, self._prefers_package)
         return _imported[self.file]
+
+    def import_from_package(self) -> None:
+        """Execute a plain script again, now as a part of its package if that works. Raises RecipeError."""
+        imported = _imported.pop(self.file)
+        imported.placement.withdraw(imported.earlier_modules)
+        self._prefers_package = True
+        self.imported()
 
     def load(self) -> Callable[..., Any]:
         """Return the function or class. Raises RecipeError."""
@@ -78,14 +87,15 @@ class UserCode:
 
 def _import(file: Path, prefers_package: bool) -> Imported:
     errors = []
+    earlier_modules = frozenset(sys.modules)
     rewind = random_state.remember()
     for placement in Placement.candidates(file, prefers_package):
         files = UserFiles(placement)
         try:
             with files.watching():
                 module = placement.execute()
-            return Imported(module, placement, files)
-        except Exception as error:  # not only ImportError: a wrong module of the right name can cause any
+            return Imported(module, placement, files, earlier_modules)
+        except (Exception, SystemExit) as error:  # not only ImportError: a wrong module of the right name can cause any
             rewind()
             if not placement.lacks_package(error):
                 errors.append(error)

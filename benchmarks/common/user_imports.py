@@ -59,7 +59,7 @@ class Placement:
             if not self.is_plain_script:
                 self._search_further(programs)
             module = self._import()
-        except Exception:
+        except (Exception, SystemExit):
             self._unload(sys.modules.keys() - loaded)
             sys.path[:] = path
             sys.meta_path[:] = [each for each in sys.meta_path if each in finders or not isinstance(each, _LastResort)]
@@ -68,7 +68,13 @@ class Placement:
             self._search_further(programs)  # for imports inside functions
         return module
 
-    def lacks_package(self, error: Exception) -> bool:
+    def withdraw(self, earlier_modules: frozenset[str]) -> None:
+        """Undo a successful `execute`, before which these modules were loaded, so that another placement can follow."""
+        self._unload(sys.modules.keys() - earlier_modules)
+        if str(self.roots[0]) in sys.path:
+            sys.path.remove(str(self.roots[0]))
+
+    def lacks_package(self, error: BaseException | None) -> bool:
         """Return whether an error of `execute` only shows that the file is no plain script."""
         if not (self.is_plain_script and isinstance(error, ImportError)):
             return False

@@ -153,9 +153,17 @@ PADDED = """
         def stream(self, tokens):
             self.last, _ = self(tokens)
             yield self.last
+        def embed(self, tokens):
+            return self.weight[tokens]
         def frozen(self):
             return self.requires_grad_(False)
 """
+
+
+@pytest.mark.parametrize(("size", "expected"), [("sizes.get('num_classes', 9)", 7), ("9", 9)])
+def test_logits_are_spare_only_if_no_arguments_give_the_right_number(size, expected):
+    write({"net.py": f"import torch\ndef Net(**sizes): return torch.nn.Embedding(9, {size})"})
+    assert OwnLanguageModel(recipe(), vocabulary=7, positions=16).build().embedding_dim == expected
 
 
 def test_spare_logits_are_trained_but_not_predicted():
@@ -182,6 +190,7 @@ def test_the_methods_of_an_exported_network_get_its_own_outputs():
         assert next(stream) is model.last and model.last.equal(model.weight[tokens[:, -1:]])
         assert model(tokens).shape == (1, 3, 7)
     assert torch.compile(loaded, backend="eager", fullgraph=True)(tokens).equal(loaded(tokens))
+    assert torch.compile(loaded.embed, backend="eager", fullgraph=True)(tokens).equal(loaded.embed(tokens))
 
 
 @pytest.mark.parametrize(("keys", "expected"), [({"format": 13}, 4), ({}, 10)])
@@ -271,6 +280,20 @@ def test_the_folder_of_a_file_may_have_any_name(folder, parts, init):
 def test_the_error_of_an_import_names_its_real_cause(top):
     write({"zoo/net.py": network(top=top), "zoo/blocks.py": "import not_installed"})
     assert "not_installed" in error_line(RecipeError, built, "zoo/net.py:Net")
+
+
+@pytest.mark.parametrize(
+    "parts",
+    [
+        dict(top="try: from net.blocks import FACTOR\nexcept ImportError: raise SystemExit('start in the root')"),
+        dict(top="try: from .blocks import FACTOR\nexcept ImportError: FACTOR = None"),
+        dict(lazily="from net.blocks import FACTOR"),
+    ],
+)
+def test_a_network_that_fails_as_a_script_is_built_in_its_package(parts):
+    write({"net/__init__.py": "", "net/net.py": network(**parts), "net/blocks.py": THREE})
+    own, model = built("net/net.py:Net")
+    assert factor(model) == factor(exported(own, model)) == 3
 
 
 @pytest.mark.parametrize("key", ["stored_run", "init_from"])
