@@ -7,13 +7,25 @@ from pathlib import Path
 
 def in_words() -> str:
     """Return for instance "AMD EPYC 7763, 16 cores, 128 GiB of memory"."""
-    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
-    return f"{_cpu()}, {os.cpu_count()} cores, {memory:.0f} GiB of memory"
+    return f"{_cpu()}, {os.cpu_count()} cores, {total_memory() / 2**30:.0f} GiB of memory"
+
+
+def total_memory() -> int:
+    return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
 
 
 def free_memory() -> int:
     """Return the bytes that are available without swapping. `cgroups.free_memory` may allow fewer."""
-    return 1024 * int(re.findall(r"MemAvailable:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
+    return _meminfo("MemAvailable")
+
+
+def free_swap() -> int:
+    return _meminfo("SwapFree")
+
+
+def _meminfo(key: str) -> int:
+    """Return an entry of /proc/meminfo, in bytes."""
+    return 1024 * int(re.findall(rf"{key}:\s*(\d+)", Path("/proc/meminfo").read_text())[0])
 
 
 def cores_in(description: str) -> int:

@@ -58,6 +58,14 @@ def count_shards(recipe: Recipe, node_of: Sequence[int]) -> int:
     return len(members(recipe, node_of)[0]) if recipe.shard_model else 1
 
 
+def _host_memory(learners: Learners) -> float:
+    """Return an upper bound on the bytes that all of this host's ranks can get. A refusal must be certain."""
+    if learners.local_size > learners.fixed_group.local_size:
+        # The host's other elastic learners may be training already, and then their share is no longer free
+        return machine.total_memory() + machine.free_swap()
+    return min(machine.free_memory() + machine.free_swap(), cgroups.free_memory())
+
+
 class Budget:
     """Compares the size of a run's model with this rank's GPU and host. Create it before any rank builds the model."""
 
@@ -67,7 +75,7 @@ class Budget:
         self._learners = learners
         self._shards = count_shards(recipe, learners.node_of)
         self._host = learners.hosts[learners.rank]
-        self._host_bytes = min(machine.free_memory(), cgroups.free_memory())
+        self._host_bytes = _host_memory(learners)
         self._gpu_bytes = 0
         if torch.cuda.is_available():
             index = learners.local_rank % torch.cuda.device_count()
@@ -115,7 +123,7 @@ class Budget:
 
     def _refusal(self, need: str) -> MachineError:
         return MachineError(
-            f"a model of {self._size.weights:,} weights does not fit: {need}, but {self._host} has "
+            f"a model of {self._size.weights:,} weights does not fit: {need}, but {self._host} has at most "
             f"{_gb(self._host_bytes)} free. {self.advice()} (--device cpu or --device cuda skips this check)"
         )
 

@@ -26,6 +26,7 @@ def recipe(words):
 def budget(monkeypatch, learners):
     """budget(is_sharded): for 7 billion weights on two hosts, each with 512 GB and eight GPUs of 40 GB."""
     monkeypatch.setattr(memory.machine, "free_memory", lambda: 512e9)
+    monkeypatch.setattr(memory.machine, "free_swap", lambda: 0)
     monkeypatch.setattr(memory.cgroups, "free_memory", lambda: 512e9)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
@@ -39,10 +40,28 @@ def test_a_refusal_gives_the_sizes_and_the_options_that_fit(budget):
     assert budget(True).lack_on_gpu() is None
     whole = budget(False)
     line = error_line(MachineError, whole.check_cpus, whole.lack_on_gpu())
-    for words in ("each has 40.0 GB", "over 112.0 GB", "8 ranks would need 1,568.0 GB", "a has 512.0 GB free"):
+    for words in ("each has 40.0 GB", "over 112.0 GB", "8 ranks would need 1,568.0 GB", "at most 512.0 GB free"):
         assert words in line
     assert "shard_model=true (17.5 GB per rank)" in line
     assert "bfloat16 (14.0 GB per rank)" in line
+
+
+def test_memory_of_other_elastic_learners_and_swap_count_as_available(monkeypatch, learners):
+    """Each rank needs 112 GB. A host of 512 GB has 150 free, as it would while three such ranks are training."""
+    monkeypatch.setattr(memory.machine, "total_memory", lambda: 512e9)
+    monkeypatch.setattr(memory.machine, "free_memory", lambda: 150e9)
+    monkeypatch.setattr(memory.machine, "free_swap", lambda: 100e9)
+    monkeypatch.setattr(memory.cgroups, "free_memory", lambda: 512e9)
+
+    def check(ranks, is_elastic):
+        job = SimpleNamespace(rank=0, local_rank=0, size=ranks, local_size=ranks, node_of=(0,) * ranks, hosts=["a"])
+        job.fixed_group = learners if is_elastic else job
+        memory.Budget(recipe("--recipe=wikitext103"), SEVEN_BILLION, job).check_cpus(None)
+
+    check(2, is_elastic=False)
+    assert "at most 250.0 GB" in error_line(MachineError, check, 4, is_elastic=False)
+    check(4, is_elastic=True)
+    assert "at most 612.0 GB" in error_line(MachineError, check, 8, is_elastic=True)
 
 
 def test_a_huge_model_is_refused_without_being_built(learners, tmp_path):
