@@ -25,7 +25,9 @@ def choose(model: TrainedModel, wanted: str, learners: Learners | None = None, d
         make = partial(seeded.make_model, model.recipe, task.make_model)
         return device.failure_of(lambda: trial_step.evaluate(make().to("cuda"), task, ranks.size, ranks.rank), ranks)
 
-    model.recipe.device = device.select(wanted, ranks, trial, may_share=True)
+    model.recipe.device, obstacle = device.select(wanted, ranks, trial, may_share=True)
+    if obstacle:
+        device.report_idle_gpus(obstacle, ranks)
     if model.recipe.device == "cuda":
         kernels.configure(model.recipe.fast_kernels)  # so that the scores are those of the run
 

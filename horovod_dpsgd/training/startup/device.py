@@ -24,34 +24,32 @@ LACK_OF_MEMORY = re.compile("OutOfMemoryError|out of memory|ALLOC(ATION)?_FAILED
 
 
 def select(
-    wanted: str,
-    learners: Learners,
-    trial: Callable[[], str | None],
-    may_share: bool = False,
-    check_cpus: Callable[[str | None], str] = lambda _obstacle: "",
-) -> Device:
-    """Return "cuda" or "cpu" for a `--device`, and make this rank's GPU the current one. Collective.
+    wanted: str, learners: Learners, trial: Callable[[], str | None], may_share: bool = False
+) -> tuple[Device, str | None]:
+    """Choose the device for a `--device`, and make this rank's GPU the current one. Collective.
 
     Args:
         trial: For "auto", returns why the GPUs cannot be used, as `failure_of` does.
         may_share: Whether "auto" lets several ranks use one GPU.
-        check_cpus: Is called before "auto" takes the CPUs, with the reason if there are GPUs. It may raise UserError,
-            and returns any advice to append to that reason.
+
+    Returns:
+        The device and, if "auto" has found GPUs but cannot use them, the reason.
     """
-    ranks = learners.fixed_group.without_timeout()
     if wanted != "auto":
         hardware.use_device(learners, wanted)
-        return cast(Device, wanted)
-    if not any(ranks.gather(torch.cuda.is_available())):
-        check_cpus(None)
-        return "cpu"
-    obstacle = (None if may_share else _lack_of_gpus(learners)) or trial()
-    if not obstacle:
-        return "cuda"
-    advice = check_cpus(obstacle)
-    if ranks.rank == 0:
-        say(f"using the CPU, and the GPUs stay idle: {obstacle}{advice}")
-    return "cpu"
+        return cast(Device, wanted), None
+    if not any(learners.fixed_group.without_timeout().gather(torch.cuda.is_available())):
+        return "cpu", None
+    obstacle = None if may_share else _lack_of_gpus(learners)
+    obstacle = obstacle or trial()
+    if obstacle:
+        return "cpu", obstacle
+    return "cuda", None
+
+
+def report_idle_gpus(obstacle: str, learners: Learners) -> None:
+    if learners.fixed_group.rank == 0:
+        say(f"using the CPU, and the GPUs stay idle: {obstacle}")
 
 
 def failure_of(work: Callable[[], object], learners: Learners) -> str | None:
@@ -89,7 +87,6 @@ def choose(
     wanted = recipe.device if "device" in recipe.model_fields_set else "auto"
     on_gpu = recipe.model_copy(update={"device": "cuda"})
     gpu_task = cache(partial(make_task, on_gpu))
-    cpu_task = cache(partial(make_task, recipe))
 
     def trial() -> str | None:
         budget = memory.Budget.of(on_gpu, gpu_task(), learners)
@@ -101,20 +98,28 @@ def choose(
                 ranks.all_or_none(budget.check_loading, "checking the memory")
         return _fit_to_gpus(on_gpu, gpu_task(), learners, folder)
 
-    def check_cpus(gpu_obstacle: str | None) -> str:
-        budget = memory.Budget.of(recipe, cpu_task(), learners)
-        if budget:
-            ranks.all_or_none(partial(budget.check_cpus, gpu_obstacle), "checking the memory")
-        return _advice(gpu_obstacle, budget)
-
-    if select(wanted, learners, trial, check_cpus=check_cpus) == "cpu":
-        return recipe, cpu_task()
+    device, obstacle = select(wanted, learners, trial)
+    if device == "cpu":
+        task = make_task(recipe)
+        if wanted == "auto":
+            _fall_back_to_cpus(recipe, task, learners, obstacle)
+        return recipe, task
     if wanted == "cuda":
         kernels.configure(recipe.fast_kernels)
         failure = trial() if recipe.auto_accumulate else None
         if failure and ranks.rank == 0:  # the run itself may need less than the trial reserves
             say(f"warning: {failure}{_advice(failure, memory.Budget.of(on_gpu, gpu_task(), learners))}")
     return on_gpu, gpu_task()
+
+
+def _fall_back_to_cpus(recipe: Recipe, task: Task, learners: Learners, gpu_obstacle: str | None) -> None:
+    """Say why any GPUs are not used, or raise MachineError if the model does not fit the hosts either. Collective."""
+    budget = memory.Budget.of(recipe, task, learners)
+    if budget:
+        ranks = learners.fixed_group.without_timeout()
+        ranks.all_or_none(partial(budget.check_cpus, gpu_obstacle), "checking the memory")
+    if gpu_obstacle:
+        report_idle_gpus(gpu_obstacle + _advice(gpu_obstacle, budget), learners)
 
 
 def _advice(failure: str | None, budget: memory.Budget | None) -> str:
