@@ -66,7 +66,7 @@ class Job:
         if self.hosts:
             return f"hosts {self.hosts}"
         if not self.link:
-            return "one node"
+            return "one host"
         limit = "no limit" if self.link == NO_LIMIT else self.link
         return f"two hosts, {limit}"
 

@@ -74,13 +74,13 @@ def _cluster(measured: list[Lines], args: argparse.Namespace) -> tuple[FittedClu
     fitted = fit.cluster(measured, args.per_node, None if rate else args.link, need_link)
     cores = fitted.cluster.cores = args.cores or fitted.cluster.cores
     if args.per_node > cores:
-        raise UserError(f"--per-node {args.per_node}: a node has {cores} cores, unless --cores gives another number")
+        raise UserError(f"--per-node {args.per_node}: a host has {cores} cores, unless --cores gives another number")
     if args.spare_core:
         fitted.assume_spare_core()
     if rate is not None:
         fitted.assume_link(args.link, Cost(args.latency, 8 / rate))
         return fitted, f"a link of {args.link}"
-    return fitted, f"the link of {fitted.sources[fit.LINK]}" if need_link else "one node"
+    return fitted, f"the link of {fitted.sources[fit.LINK]}" if need_link else "one host"
 
 
 def _validate(args: argparse.Namespace) -> None:
@@ -165,8 +165,8 @@ def _parser() -> RaisingParser:
     p.add_argument("--model-bytes", type=shared_options.weights_size, default="98MB", help="default: %(default)s")
     p.add_argument("--compute", type=_positive, required=True, metavar="SECONDS", help="step time of a single learner")
     p.add_argument("--learners", type=numbers_of_learners, default="2..4096", help="default: %(default)s")
-    p.add_argument("--per-node", type=count, default=1, help="learners per node (default: %(default)s)")
-    p.add_argument("--cores", type=count, help="cores or GPUs per node (default: as measured)")
+    p.add_argument("--per-node", type=count, default=1, help="learners per host (default: %(default)s)")
+    p.add_argument("--cores", type=count, help="cores or GPUs per host (default: as measured)")
     p.add_argument("--link", metavar="NAME_OR_RATE", help="a measured link, or a bandwidth such as 25gbit")
     p.add_argument("--latency", type=amount, default=2e-5, metavar="SECONDS", help="of the link (%(default)s)")
     p.add_argument("--jitter", type=amount, default=0.0, metavar="SIGMA", help="random delays, as in train.py")
@@ -196,15 +196,15 @@ def _command(
 
 
 LIMITS = (
-    "The model has no congestion between nodes: every node has its own link, and the network behind the links is as "
-    "fast as all of them together. It was checked with two learners on two nodes, and with up to 16 on one node "
+    "The model has no congestion between hosts: every host has its own link, and the network behind the links is as "
+    "fast as all of them together. It was checked with two learners on two hosts, and with up to 16 on one host "
     "(validation.md); the rest is extrapolation. Efficiency is about samples per second, not about the number of "
     "samples to reach a target, which may be larger, above all for AD-PSGD on a network too slow for all averages."
 )
 HOW_COMPARED = (
     "An error of +10% means that the prediction is 10% too high. `fitted`: the model was fitted to these files too, so "
     "errors come from the model's form and the scatter of measurements. `held out`: it was fitted to other files only: "
-    "an exchange of n learners to those of other n, steps on one node to exchanges."
+    "an exchange of n learners to those of other n, steps on one host to exchanges."
 )
 MIXING = (
     "Spectral gap, 1 - sqrt(second eigenvalue of E[T'T]), and the limit of the variance between learners, divided by "
@@ -219,7 +219,7 @@ CONSENSUS = (
 JITTER = (
     "Mean steps in units of a computation without delay, without communication. A step computes for 1 + s E, with E "
     "exponential of mean 1 (`--jitter s`). DPSGD has slack, as it needs the weights that its partners had one step "
-    "ago. All learners are on one node, where weights are read in place and a learner also waits for its readers. "
+    "ago. All learners are on one host, where weights are read in place and a learner also waits for its readers. "
     "There `hierarchical`, and `complete` from a million weights on, wait as SSGD does."
 )
 WAITING = (

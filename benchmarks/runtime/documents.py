@@ -58,7 +58,7 @@ def agreement(names: Sequence[str], learners: Sequence[int], per_node: int) -> s
         return f"{mixing_speed.spectral_gap(name, n, per_node):.2g}, {mixing_speed.spread(name, n, per_node):.3g}"
 
     rows = [[str(n), *(cell(name, n) for name in names)] for n in learners]
-    columns = [f"{name}, {per_node} per node" if name == "hierarchical" else name for name in names]
+    columns = [f"{name}, {per_node} per host" if name == "hierarchical" else name for name in names]
     return table.markdown(["learners", *columns], rows)
 
 

@@ -132,9 +132,9 @@ def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, n
     exchanges = [lines for lines in measured if lines.about.get("bench") == "exchange"]
     local = [lines for lines in exchanges if not lines.between_nodes]
     if not rows_of(local, GOSSIP):
-        raise UserError("no exchange on one node was measured: run benchmarks/comm/run.py --only 'exchange-n*'")
+        raise UserError("no exchange on one host was measured: run benchmarks/comm/run.py --only 'exchange-n*'")
     cores = local[0].cores
-    sources = {"an exchange on a node": ", ".join(lines.name for lines in local)}
+    sources = {"an exchange on a host": ", ".join(lines.name for lines in local)}
     assumed = []
     if not rows_of(exchanges, HOROVOD):
         assumed.append("Horovod was not measured: its all-reduce is assumed to be as fast as MPI's")
@@ -142,7 +142,7 @@ def cluster(measured: Sequence[Lines], per_node: int, link: str | None = None, n
     cluster = Cluster(per_node, cores, on_one_node(rows_of(local, GOSSIP), cores), shared, NO_LINK, NO_LINK)
     remote = _between(exchanges, link)
     if need_link and (remote is None or (link is None and remote.about.get("emulated_hosts"))):
-        raise UserError("no exchange between real nodes was measured: give --link RATE, such as 10gbit, or measure it")
+        raise UserError("no exchange between real hosts was measured: give --link RATE, such as 10gbit, or measure it")
     if remote is not None:
         _fit_link(cluster, remote)
         sources[LINK] = remote.name

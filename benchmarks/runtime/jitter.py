@@ -39,7 +39,7 @@ def main() -> None:
     learners = connect()
     n = learners.size
     if n < 2 or learners.nodes > 1 or args.steps < 2 or not args.compute:
-        refuse(learners, "this needs 2 or more learners on one node, 2 or more --steps, and a --compute above 0")
+        refuse(learners, "this needs 2 or more learners on one host, 2 or more --steps, and a --compute above 0")
     output = Output(args, "jitter", learners)
     delays = [[delay(1.0, args.jitter, 0, rank, step) for rank in range(n)] for step in range(args.steps)]
     factors = 1 + np.array(delays)

@@ -30,7 +30,7 @@ def missing(name: str, n: int, per_node: int) -> str | None:
     if name not in CLOSED_FORMS and n > EXACT_UP_TO:
         return f"no closed form for {name} in mixing_speed.py, which more than {EXACT_UP_TO} learners need"
     if name == Hierarchical.name and n < per_node:
-        return f"{name} needs nodes of {per_node} learners"
+        return f"{name} needs hosts of {per_node} learners"
     return None
 
 
@@ -93,7 +93,7 @@ def _create(name: str, n: int, per_node: int) -> Topology:
         reason = missing(name, n, per_node)
         if reason:
             raise ValueError(reason)
-        equal = f"nodes of {per_node} each" if name == Hierarchical.name else "a power of two"
+        equal = f"hosts of {per_node} each" if name == Hierarchical.name else "a power of two"
         raise ValueError(f"no closed form for {name} of {n} learners: take {equal}, or {EXACT_UP_TO} or fewer")
     return topologies.create(name, n, node_of=[rank // per_node for rank in range(n)])
 

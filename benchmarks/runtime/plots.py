@@ -92,7 +92,7 @@ def mixing_at_scale(names: Sequence[str], learners: Sequence[int], per_node: int
     left, right = axes[0]
     for name, style in zip(names, cycle(LINE_STYLES), strict=False):
         x = [n for n in learners if mixing_speed.missing(name, n, per_node) is None]
-        label = f"{name}, {per_node} per node" if name == "hierarchical" else name
+        label = f"{name}, {per_node} per host" if name == "hierarchical" else name
         left.plot(x, [mixing_speed.spectral_gap(name, n, per_node) for n in x], label=label, markersize=4, **style)
         right.plot(x, [mixing_speed.spread(name, n, per_node) for n in x], markersize=4, **style)
     left.set(yscale="log", ylabel="spectral gap, 1 - sqrt(contraction)")

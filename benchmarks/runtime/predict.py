@@ -49,7 +49,7 @@ def markdown(predictions: Sequence[Prediction]) -> str:
     names = list(dict.fromkeys(prediction.algorithm for prediction in predictions))
     by_learners = grouped(predictions, lambda prediction: prediction.learners)
     rows = [[str(n), str(cells[0].nodes), *map(_step, cells)] for n, cells in by_learners.items()]
-    return table.markdown(["learners", "nodes", *names], rows)
+    return table.markdown(["learners", "hosts", *names], rows)
 
 
 def _step(prediction: Prediction) -> str:
@@ -61,14 +61,14 @@ def numbers(fitted: FittedCluster) -> str:
     """Return the cluster's parameters as a table, followed by their sources and the assumptions."""
     c = fitted.cluster
     rows = [
-        ["learners per node, cores per node", f"{c.per_node}, {c.cores}"],
-        ["exchange inside a node", _cost(c.mixing.cost)],
+        ["learners per host, cores per host", f"{c.per_node}, {c.cores}"],
+        ["exchange inside a host", _cost(c.mixing.cost)],
         [
-            "all-reduce inside a node, for each message and byte of a " + c.node_all_reduce.shape,
+            "all-reduce inside a host, for each message and byte of a " + c.node_all_reduce.shape,
             _cost(c.node_all_reduce.cost),
         ],
-        ["exchange between nodes", _cost(c.link)],
-        ["all-reduce between nodes, for each message and byte", _cost(c.link_all_reduce)],
+        ["exchange between hosts", _cost(c.link)],
+        ["all-reduce between hosts, for each message and byte", _cost(c.link_all_reduce)],
         ["all-reduce negotiation", duration(c.negotiation_seconds)],
         ["CPU cost of messages", f"{GB * c.cpu_seconds_per_byte:.2f} s per GB sent or received"],
         ["computation while Horovod's thread runs", f"{c.background:.2f} times as long"],

@@ -82,7 +82,7 @@ def _exchanges(exchanges: Sequence[Lines]) -> Iterator[ComparedTime]:
 
 def _exchange(lines: Lines, row: Row, fitted: float, held_out: float | None, basis: str) -> ComparedTime:
     what = row["method"]
-    group = f"{row['method']}, {'two nodes' if lines.between_nodes else 'one node'}"
+    group = f"{row['method']}, {'two hosts' if lines.between_nodes else 'one host'}"
     return ComparedTime(lines.name, group, what, row["learners"], row["bytes"], row["seconds"], fitted, held_out, basis)
 
 
@@ -93,7 +93,7 @@ def _steps(lines: Lines, measured: Sequence[Lines]) -> Iterator[ComparedTime]:
         return
     per_node = 1 if lines.between_nodes else lines.about["learners"]
     cluster = fit.cluster(measured, per_node, link, need_link=lines.between_nodes).cluster
-    place = "two nodes" if lines.between_nodes else "one node"
+    place = "two hosts" if lines.between_nodes else "one host"
     with_idle_thread = replace(cluster, background=1.0)  # the local step beside it already includes that cost
     with_free_messages = replace(with_idle_thread, cpu_seconds_per_byte=0.0)  # its cost is not exposed communication
     for row in lines.rows:

@@ -394,7 +394,7 @@ def test_steps_are_compared_with_local_ones_that_no_thread_slows_down():
         [cell.strip() for cell in line.split("|")[1:-1]]
         for line in report.steps({one: here, two: between}).splitlines()
     ]
-    assert ["step by", "one node", "two hosts, 1gbit"] in rows
+    assert ["step by", "one host", "two hosts, 1gbit"] in rows
     assert ["DPSGD, by MPI", "1.230 (1.000 - 2.000)", "1.45"] in rows
     assert ["SSGD: Horovod, by MPI", "1.45", "-"] in rows
     assert ["one without communication takes", "10 ms", "10 ms"] in rows

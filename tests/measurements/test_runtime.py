@@ -318,7 +318,7 @@ def test_a_cluster_is_fitted_and_says_what_it_assumes():
     assert any("Horovod was not measured" in each for each in fitted.assumed)
     with pytest.raises(UserError, match=r"no exchange over a link 'infiniband' was measured, .*; measured: '1gbit'"):
         fit.cluster([inside, away], 4, "infiniband")
-    with pytest.raises(UserError, match="no exchange between real nodes was measured"):
+    with pytest.raises(UserError, match="no exchange between real hosts was measured"):
         fit.cluster([inside], 4)
 
 
@@ -342,7 +342,7 @@ def test_what_communication_takes_from_computation_is_fitted_on_steps_and_messag
 def test_what_was_measured_here_is_predicted():
     """The bounds are loose: they detect a wrong formula, not a slow machine."""
     compared = validate.compare(fit.read(RAW))
-    gossip = [each for each in compared if each.group == f"{fit.GOSSIP}, one node" and each.nbytes >= MB]
+    gossip = [each for each in compared if each.group == f"{fit.GOSSIP}, one host" and each.nbytes >= MB]
     assert np.median([abs(each.errors[0]) for each in gossip]) < 0.25
     whole = {each.group for each in compared if "from the local step" in each.group}
     assert len(whole) == 12
@@ -363,8 +363,8 @@ def test_what_was_measured_here_is_predicted():
         ("predict --measurements {raw} --compute 0.2 --learners 64..2", "'64..2' is not numbers of learners"),
         ("predict --measurements {raw} --compute 0.2 --learners 1,2", "'1,2' is not numbers of learners"),
         ("predict --measurements {raw} --compute 0.2 --link fast", "no exchange over a link 'fast' was measured"),
-        ("predict --measurements {raw} --compute 0.2", "no exchange between real nodes was measured: give --link RATE"),
-        ("predict --measurements {raw} --compute 0.2 --link 1gbit --per-node 8", "--per-node 8: a node has 2 cores"),
+        ("predict --measurements {raw} --compute 0.2", "no exchange between real hosts was measured: give --link RATE"),
+        ("predict --measurements {raw} --compute 0.2 --link 1gbit --per-node 8", "--per-node 8: a host has 2 cores"),
         ("mixing --learners 3000", "no closed form"),
     ],
 )

@@ -54,7 +54,7 @@ class Output:
         if self._writes:
             about = _about(learners, emulated)
             self._write({"kind": "run", "bench": bench} | about)
-            self.say(f"# {bench}: {learners.size} learners on {learners.nodes} node(s); {about['machine']}")
+            self.say(f"# {bench}: {learners.size} ranks on {learners.nodes} host(s); {about['machine']}")
 
     def row(self, **values: Any) -> None:
         self.rows.append(values)
