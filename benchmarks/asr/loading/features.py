@@ -23,8 +23,11 @@ BLOCK_SECONDS = 60  # of audio that is read, resampled or analyzed at once
 MAX_FLOAT_PEAK = 100  # floats beyond it have the range of 16-bit samples, as SciPy may write them, not -1 to 1
 MIN_INT32_PEAK = 2**-16  # 32-bit integers that never exceed it have the range of 16-bit samples
 OVERSHOOT = 0.5  # seconds by which a segment may extend past the end of its recording, as in Kaldi
-CANCELLED = 0.01  # of a channel's power. If the mean of the channels has less, they have opposite signs
+# The power of the channels' mean, as a share of what it would be if they had the same sign
+WEAKENED = 1e-2  # the mean may still be good speech, or even better than a channel, if it is a hum that cancels
+CANCELLED = 1e-4  # the mean is as good as silent
 MIN_COMPARED = 1_000  # samples. Fewer may cancel by chance
+CUT_SHORT = "is cut short"
 FRAME_SECONDS = 0.025  # length of a frame; a new one begins every 10 ms
 
 _cancelling: set[Path] = set()  # the files that a warning has named
@@ -72,7 +75,7 @@ def duration(path: Path, excerpt: Excerpt = WHOLE) -> float:
     if excerpt.end is not None:
         seconds = min(seconds, excerpt.end)
     elif any(stream.is_truncated for stream in file.streams):
-        raise DataError(f"{path} is cut short after {seconds:.1f} s")
+        raise DataError(f"{path} {CUT_SHORT} after {seconds:.1f} s")
     seconds = max(seconds - excerpt.begin, 0)
     _check_contents(path, excerpt, seconds, peaks=[])
     return seconds
@@ -131,13 +134,23 @@ def _blocks(
 def _mixed(block: np.ndarray, path: Path) -> np.ndarray:
     """Return the mean of the channels, or one of them if they cancel, as a balanced microphone's on a stereo input."""
     mean = block.mean(1)
-    loudest = max(block.T, key=np.var)
-    if len(block) >= MIN_COMPARED and mean.var() < CANCELLED * loudest.var():
-        if path not in _cancelling and len(_cancelling) < SHOWN:
-            _cancelling.add(path)
-            say(f"warning: the channels of {path} cancel each other. Only one channel of such files is used")
-        return loudest
+    if len(block) < MIN_COMPARED:
+        return mean
+    levels = np.array([channel.std() for channel in block.T])
+    full_power = levels.mean() ** 2
+    power = mean.var()
+    if power < CANCELLED * full_power:
+        _warn_of_channels(path, "cancel each other. Only one channel of such files is used")
+        return block[:, levels.argmax()]
+    if power < WEAKENED * full_power:
+        _warn_of_channels(path, "nearly cancel each other. Their mean is used: if it is too faint, keep one channel")
     return mean
+
+
+def _warn_of_channels(path: Path, problem: str) -> None:
+    if path not in _cancelling and len(_cancelling) < SHOWN:
+        _cancelling.add(path)
+        say(f"warning: the channels of {path} {problem}")
 
 
 def _resampled_blocks(blocks: Iterator[np.ndarray], rate: int, wanted: int) -> Iterator[np.ndarray]:

@@ -55,11 +55,14 @@ def test_an_ordinary_mp3_has_the_samples_of_soundfile(tmp_path, rate):
 
 def test_stray_bytes_in_an_mp3_are_skipped_but_a_hole_is_named(tmp_path):
     path = save(tmp_path / "a.mp3", sweep(6))
-    expected = features.read_audio(path, RATE)
     content = path.read_bytes()
     middle = content.index(content[:2], len(content) // 2)
-    write(path, content[:middle] + b"TAG" + bytes(125) + content[middle:])
-    np.testing.assert_array_equal(features.read_audio(path, RATE), expected)
+    for stray in (b"TAG" + bytes(124) + b"\xff", b"\0\xff\0", bytes(1_023)):
+        write(path, content[:middle] + stray + content[middle:])
+        with soundfile.SoundFile(path) as file:
+            expected = file.read(dtype="float32")
+        assert features.duration(path) == 6
+        np.testing.assert_array_equal(features.read_audio(path, RATE), expected)
     write(path, content[: middle // 2] + bytes(middle // 2) + content[middle:])
     with pytest.raises(DataError, match="is cut short"):
         features.duration(path)
@@ -179,8 +182,20 @@ def test_an_unfinished_wav_of_over_4_gb_is_not_loaded(tmp_path):
         tracemalloc.stop()
 
 
-@pytest.mark.parametrize(("gain", "heard"), [(-1, 1), (-0.9, 1), (0, 0.5), (0.5, 0.75)])
+@pytest.mark.parametrize(("gain", "heard"), [(-1, 1), (-0.99, 1), (-0.9, 0.05), (0, 0.5), (0.5, 0.75)])
 def test_channels_are_averaged_unless_they_cancel(tmp_path, capsys, gain, heard):
     path = save(tmp_path / "a.flac", np.stack([sweep(1), gain * sweep(1)], 1))
     np.testing.assert_allclose(next(features.read_blocks(path, RATE)), heard * sweep(1), atol=1e-4)
-    assert capsys.readouterr().err.count("a.flac cancel each other") == (gain < 0)
+    assert capsys.readouterr().err.count("cancel each other") == (gain < 0)
+
+
+def test_unused_channels_do_not_cancel(tmp_path, capsys):
+    path = save(tmp_path / "a.wav", np.pad(sweep(1)[:, None], [(0, 0), (0, 15)]))
+    np.testing.assert_allclose(features.read_audio(path, RATE), sweep(1) / 16, atol=1e-4)
+    assert not capsys.readouterr().err
+
+
+def test_bytes_that_only_look_like_another_file_are_not_taken_for_one(tmp_path):
+    flac = save(tmp_path / "a.flac", sweep(1)).read_bytes()
+    assert features.duration(write(tmp_path / "a.flac", flac + flac[:42])) == 1
+    assert features.duration(write(tmp_path / "a.au", b"\xff\xf8" * 4_000)) == 1

@@ -19,13 +19,14 @@ from horovod_dpsgd.errors import DataError
 USUAL_RATES = range(4_000, 400_000)
 MIN_CACHED = 2**17  # bytes. A smaller file is quickly scanned again
 LARGEST_CLIP = 2**21  # bytes
-MIN_JOINED = 128  # bytes of a file. Beginnings that are closer belong to the tracks of one Ogg file
+MIN_JOINED = 128  # bytes of a file. Anything shorter is only a header, such as that of another Ogg track
 BEGINNINGS = [  # of Ogg, FLAC, WebM and MP4, long enough not to occur by chance
     re.compile(rb"OggS\0\x02\0{8}"),
     re.compile(rb"fLaC[\0\x80]\0\0\x22"),
     re.compile(rb"\x1a\x45\xdf\xa3.{1,8}\x42\x86\x81\x01", re.DOTALL),
     re.compile(rb"\0\0\0.ftyp(M4|iso|mp4|qt|3g|dash)", re.DOTALL),
 ]
+HEADERLESS = (".au", ".snd", ".vox", ".gsm")  # soundfile reads these even if they consist only of samples
 NOT_MP3 = (b"OggS", b"fLaC", b"RIFX", b"RF64", b"riff", b"FORM", b".snd", b"NIST", b"caff")  # whatever the suffix says
 
 
@@ -99,6 +100,8 @@ def _scan(path: Path, file: BinaryIO, with_seek_table: bool) -> list[Stream]:
     first_byte = mp3.after_tags(file, 0)
     header = read_at(file, first_byte, sndfile.HEADER)
     name = containers.format_of(header)
+    if name == "aac" and path.suffix.lower() in HEADERLESS:  # quiet samples can look like its short signature
+        name = ""
     ranges = _joined_files(file, header, first_byte)
     if name:
         return [containers.describe(file, name, start, stop, with_seek_table) for start, stop in ranges]
@@ -120,7 +123,7 @@ def _joined_files(file: BinaryIO, header: bytes, first_byte: int) -> list[tuple[
     while beginning and position < size:
         previous = position
         position = search(file, beginning, previous + 1)
-        if previous + MIN_JOINED < position < size:
+        if previous + MIN_JOINED < position < size - MIN_JOINED:
             ranges.append((start, position))
             start = position
     return [*ranges, (start, size)]

@@ -20,6 +20,7 @@ FRAME = re.compile(rb"\xff[\xe2\xe3\xf2\xf3\xfa\xfb]")  # layer III of MPEG 2.5,
 TAG = re.compile(rb"ID3[\x02-\x04]\0.[\0-\x7f]{4}", re.DOTALL)
 FRAME_OR_TAG = re.compile(FRAME.pattern + b"|" + TAG.pattern, re.DOTALL)
 TAG_HEADER = 10  # bytes
+ID3V1_SIZE = 128
 XING = (b"Xing", b"Info")
 INSPECTED = 48  # bytes of a frame, up to the number in a Xing frame
 MPEG_1 = 3
@@ -27,7 +28,8 @@ RATES = {MPEG_1: (44_100, 48_000, 32_000), 2: (22_050, 24_000, 16_000), 0: (11_0
 MPEG_1_KILOBITS = (0, 32, 40, 48, 56, 64, 80, 96, 112, 128, 160, 192, 224, 256, 320, 0)
 MPEG_2_KILOBITS = (0, 8, 16, 24, 32, 40, 48, 56, 64, 80, 96, 112, 128, 144, 160, 0)
 LARGEST_FRAME = 1_441  # bytes
-MAX_STRAY = 1_000  # bytes between two frames of a stream
+MAX_STRAY = 1_023  # bytes between two frames, after which the decoder gives up
+ANY_FRAME = re.compile(rb"\xff[\xe2-\xe7\xea-\xef\xf2-\xf7\xfa-\xff][\0-\xef]")  # of any layer, as the decoder sees it
 MIN_FRAMES = 4  # in a row. Fewer may be other bytes that look like frames by chance
 STRIDE = 32  # frames in a row of the seek table. The decoder's rounding repeats after so many
 MAX_MISSING = 0.5  # seconds by which the frames may fall short of the announced number
@@ -126,7 +128,7 @@ def _walk(file: BinaryIO, like: Frame, position: int, size: int, limit: int) -> 
     while frames < limit:
         content = read_at(file, position, INSPECTED)
         frame = _frame(content[:4])
-        if not frame and position == stop and frames >= MIN_FRAMES:
+        if not frame and position == stop and frames > 1:
             position = _after_stray_bytes(file, position)
             if position > stop:
                 continue
@@ -164,8 +166,11 @@ def _row_pattern(first_bytes: bytes, like: Frame) -> re.Pattern[bytes]:
 
 def _after_stray_bytes(file: BinaryIO, position: int) -> int:
     """Skip what the decoder skips too: tags, and a few bytes that cannot begin a frame."""
+    if read_at(file, position, 3) == b"TAG":
+        position += ID3V1_SIZE
     position = after_tags(file, position)
-    return position + max(read_at(file, position, MAX_STRAY).find(b"\xff"), 0)
+    match = ANY_FRAME.search(read_at(file, position, MAX_STRAY + 3))
+    return position + match.start() if match else position
 
 
 @cache
