@@ -17,7 +17,7 @@ from horovod_dpsgd.terminal.installed import version
 from horovod_dpsgd.terminal.progress import bar
 from horovod_dpsgd.training.storage.data_record import digest
 
-REVISION = 2  # raise it if the same file gets another duration, so that cached ones are not used
+REVISION = 3  # raise it if the same file gets another duration, so that cached ones are not used
 THREADS = 8  # they mostly wait for the disk
 AT_ONCE = 1_000  # recordings that are handed to them
 SAMPLED_BYTES = 2**14  # at each place by which a file is recognized
@@ -90,11 +90,16 @@ def _measure(utterance: RecordedUtterance) -> Recording:
         seconds = features.duration(utterance.audio, utterance.excerpt)
         if not seconds:
             raise DataError(f"{utterance.audio} has no sound")
-        excerpt = utterance.excerpt
-        sound = (_sample_of(utterance.audio), excerpt.offset, excerpt.channel, excerpt.begin, excerpt.end)
     except DataError as problem:
         return unreadable(utterance, str(problem))
-    return Recording(utterance, seconds, digest(ascii((sound, utterance.text)).encode()))
+    return Recording(utterance, seconds, digest_of_contents(utterance, utterance.audio))
+
+
+def digest_of_contents(utterance: RecordedUtterance, path: Path) -> int:
+    """Return the digest that an utterance has if its file can be decoded."""
+    excerpt = utterance.excerpt
+    sound = (_sample_of(path), excerpt.offset, excerpt.channel, excerpt.begin, excerpt.end)
+    return digest(ascii((sound, utterance.text)).encode())
 
 
 def _sample_of(path: Path) -> tuple[int, int]:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import numpy as np
 from pydantic import Field
 
-from benchmarks.asr.loading import corpora, survey
+from benchmarks.asr.loading import corpora, features, survey
 from benchmarks.asr.loading.layouts import OVERSIZED, RecordedUtterance
 from benchmarks.asr.loading.sound import files
 from benchmarks.asr.loading.survey import Recording
@@ -113,7 +113,7 @@ class Reader:
         """Return the parts that a run began with, as far as they are still there. Newer recordings are ignored."""
         found = self._find(data, self._command._replace(say=say_nothing))  # a new split would not be the run's
         present = survey.measure([each for part in found.values() for each in part if not _text_flaw(each)])
-        present = _as_at_the_start(present, record)
+        present = _as_at_the_start(present, record, self.say)
         if not present:
             raise DataError(f"{data} has no recordings with transcripts")
         is_heldout = np.array([each.utterance.split != "train" for each in present])
@@ -253,17 +253,35 @@ def _text_flaw(utterance: RecordedUtterance) -> str:
     return "" if utterance.text else "have no transcript"
 
 
-def _as_at_the_start(present: list[Recording], record: DataRecord) -> list[Recording]:
-    """Keep held-out recordings unread if the run began without PyAV, so that its scores stay comparable."""
-    held_out = set(record.heldout.digests.tolist())
-    recordings = []
-    for recording in present:
-        path = recording.utterance.audio
-        unread = survey.unreadable(recording.utterance, f"{path} could not be read when the run began")
-        if unread.digest in held_out and path and not recording.problem and files.needs_pyav(path):
-            recordings.append(unread)
-        else:
-            recordings.append(recording)
+def _as_at_the_start(present: list[Recording], record: DataRecord, say: Callable[[str], None]) -> list[Recording]:
+    """Give the recordings their recorded digests if these differ only in whether the file could be decoded.
+
+    That depends on the decoders, so it does not show that the data were edited. If the run began without PyAV, its
+    formats also stay unread, so that the scores stay comparable.
+    """
+    recorded = set(Samples.of(record).digests.tolist())
+    recordings = list(present)
+    recovered = []
+    for index, recording in enumerate(present):
+        utterance = recording.utterance
+        path = utterance.audio
+        if recording.digest in recorded or not path:
+            continue
+        unread = survey.unreadable(utterance, f"{path} could not be read when the run began")
+        if features.CUT_SHORT in recording.problem:  # version 0.9.0 noticed that of an MP3 only in decoding it
+            contents = survey.digest_of_contents(utterance, path)
+            if contents in recorded:
+                recordings[index] = recording._replace(digest=contents)
+        elif unread.digest in recorded and files.needs_pyav(path):
+            recordings[index] = unread
+        elif unread.digest in recorded:
+            recordings[index] = recording._replace(digest=unread.digest)
+            recovered.append(utterance.name)
+    if recovered:
+        say(
+            f"warning: {len(recovered):,} held-out recordings could not be read when the run began, but can now: "
+            f"{abridged(recovered)}. Earlier scores counted all their words as errors"
+        )
     return recordings
 
 

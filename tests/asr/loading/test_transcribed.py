@@ -7,6 +7,9 @@ import pytest
 from support.speech import encode, noise
 from support.whisper import record, save_whisper, whisper_task, write_corpus
 
+from benchmarks.asr.loading import features
+from horovod_dpsgd.errors import DataError
+
 pytest.importorskip("transformers")
 pytestmark = pytest.mark.usefixtures("cache")
 
@@ -33,6 +36,22 @@ def test_a_run_that_began_without_pyav_keeps_its_recordings(model, data, monkeyp
     assert [each[:3] for each in resumed.heldout] == [each[:3] for each in task.parts["heldout"]]
     assert "has changed" not in capsys.readouterr().err
     assert whisper_task(model, data).samples == task.samples + 1
+
+
+def test_files_that_an_older_decoder_judged_otherwise_are_not_edited_data(model, data, tmp_path, monkeypatch, capsys):
+    def duration(path, _excerpt):
+        if path.parent.name == unreadable_speaker and path.stem != "a":
+            raise DataError(f"{path} is cut short")
+        return 1
+
+    monkeypatch.setattr(features, "duration", duration)
+    unreadable_speaker = "cy"
+    task = whisper_task(model, data)
+    unreadable_speaker = "ann"
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "newer"))
+    assert not task.reader.recorded_parts(data, task.samples_in_use()).resume_problem
+    warnings = capsys.readouterr().err
+    assert "but can now: cy/" in warnings and "has changed" not in warnings
 
 
 def test_a_huge_transcript_is_left_out_unread(model, data):
