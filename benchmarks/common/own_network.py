@@ -48,13 +48,18 @@ def _was_in_package(recipe: Recipe) -> bool:
 
     As a plain script, the file might find other modules of the same names.
     """
+    code = _earlier_loading_code(recipe)
+    return "make_network = copies." in code and PLAIN_SCRIPT not in code  # 0.8.0 had only plain scripts, and no copies
+
+
+def _earlier_loading_code(recipe: Recipe) -> str:
+    """Return the code that loads the network of the run that the weights are from, or "" if there is none."""
     run = recipe.stored_run
     if not run and recipe.init_from:
         run = saved_model.run_around(recipe.init_from)
     if not run or not (run / FOLDER / LOADING).is_file():
-        return False
-    code = (run / FOLDER / LOADING).read_text(errors="replace")
-    return "make_network = copies." in code and PLAIN_SCRIPT not in code  # 0.8.0 had only plain scripts, and no copies
+        return ""
+    return (run / FOLDER / LOADING).read_text(errors="replace")
 
 
 def warn_of_changes(recipe: Recipe, copies: Path) -> None:
@@ -97,6 +102,7 @@ class OwnNetwork:
         self._arguments: dict[str, Any] = self._candidates[0]
         self._container = ""  # the type of an output that holds more than the logits
         self._targets = ""  # the parameter of `forward` without which some logits are missing
+        self._accepts_padding = False
         self._spare_logits = 0  # beyond those that the data need, as a padded vocabulary has
         self._is_tried = False
         self._made_weights = WeakValueDictionary[int, Tensor]()  # by their ids
@@ -127,8 +133,9 @@ class OwnNetwork:
 
     def _build_by_any_arguments(self) -> nn.Module:
         errors: list[RecipeError] = []
-        for arguments in self._candidates:
+        for arguments, accepts_padding in self._attempts():
             self._arguments = arguments
+            self._accepts_padding = accepts_padding
             rewind = random_state.remember()
             try:
                 model = self._build(self._code.load())
@@ -139,6 +146,16 @@ class OwnNetwork:
                 self._candidates = [arguments]
                 return model
         raise next((error for error in errors if "unexpected keyword" not in str(error)), errors[-1])
+
+    def _attempts(self) -> list[tuple[dict[str, Any], bool]]:
+        """Return the arguments to try in their order, each with whether the network may then have spare logits."""
+        exact = [(arguments, False) for arguments in self._candidates]
+        if not self._may_be_padded:
+            return exact
+        padded = [(arguments, True) for arguments in self._candidates]
+        if len(padded) == 1 or "drop_spare_logits" in _earlier_loading_code(self._recipe):
+            return padded
+        return exact + padded  # spare logits may only mean that the function has ignored a size in its **kwargs
 
     def _build(self, function: Callable[..., Any]) -> nn.Module:
         with self._code.explaining(f"{call_code(self._code.name, **self._arguments)} has failed"):
@@ -159,7 +176,7 @@ class OwnNetwork:
             network_outputs.pass_targets(model, targets)
             found = self._shape_of_logits(model)
         expected = list(self._output_shape)
-        if self._may_be_padded and isinstance(found, list) and found[:-1] == expected[:-1]:
+        if self._accepts_padding and isinstance(found, list) and found[:-1] == expected[:-1]:
             self._spare_logits = max(0, found[-1] - expected[-1])
             expected[-1] += self._spare_logits
         if found != expected:

@@ -119,8 +119,8 @@ def saved_language_model(folder: Path, weights: dict[str, Tensor]) -> nn.Module:
         with only_errors():
             options = {"config": empty.config, "state_dict": dict(weights), "dtype": torch.float32}
             return type(empty).from_pretrained(None, **options, **_without_hub_kernels()).float()
-    except LIBRARY_ERRORS as error:
-        raise RecipeError(f"transformers cannot make the model of {folder}: {error}") from error
+    except LIBRARY_ERRORS:  # some models, such as Marian, have other shapes until they are tied. Any other error recurs
+        return saved_model("AutoModelForCausalLM", folder)
 
 
 def with_saved_base(model: str, folder: Path) -> str:
