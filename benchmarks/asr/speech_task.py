@@ -137,7 +137,8 @@ class SpeechTask(ChecksummedTask):
         if not self.prepared:
             return ""
         checksum = hashlib.sha256()
-        for name, part in (("train", self.train), (self.prepared.scored, self.heldout)):
+        for name, stored in (("train", self.prepared.train), (self.prepared.scored, self.prepared.heldout)):
+            part = SubSequences(stored, self.options.unroll)  # a subclass may have wrapped its own in random masking
             checksum.update(self.prepared.manifest.parts[name].inputs.encode())
             frames, states = part.take(interim.evenly_spread(COMPARED, len(part)))
             checksum.update(frames.tobytes())

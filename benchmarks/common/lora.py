@@ -142,7 +142,8 @@ def adapted(
             return add_adapters()
         return adapters.keeping_logits(model, add_adapters, probe, "a new adapter")
     except (*LIBRARY_ERRORS, re.error) as error:
-        raise RecipeError(f"peft {peft.__version__} cannot adapt this model: {error}") from error
+        advice = ". It may help to freeze all embeddings: --set 'model_options.trained_tokens=[]'" if tokens else ""
+        raise RecipeError(f"peft {peft.__version__} cannot adapt this model: {error}{advice}") from error
 
 
 def _targets(model: nn.Module, options: PeftOptions, without: Collection[str]) -> list[str]:

@@ -67,7 +67,8 @@ class EncoderTask(Task):
     def __init__(self, recipe: Recipe, may_fetch: bool = True) -> None:
         self.recipe = recipe
         self.options = parse(DataOptions, "data_options", recipe.data_options)
-        self.tuning = parse(ModelOptions, "model_options", recipe.model_options)
+        self._tuning = parse(ModelOptions, "model_options", recipe.model_options)
+        self.lora_rank = self._tuning.lora_rank
         if recipe.synthetic or recipe.data_dir is None or not recipe.model.startswith(hugging_face.PREFIX):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
@@ -88,7 +89,7 @@ class EncoderTask(Task):
         """Return these samples of "train", "heldout" or "interim"."""
 
     def make_model(self) -> nn.Module:
-        model = make_classifier(self.encoder, self.classes, self.tuning, may_fetch=False)
+        model = make_classifier(self.encoder, self.classes, self.lora_rank, may_fetch=False, options=self._tuning)
         if not (self.recipe.stored_run or self.recipe.init_from):  # these bring their own head
             remark = pretrained_head.match(model, self.encoder, self.class_names)
             if remark:
@@ -140,12 +141,14 @@ class EncoderTask(Task):
         return Score.of(logits, labels)._replace(groups=tuple(by_class))
 
 
-def make_classifier(encoder: str, classes: int, tuning: lora.Tuning, may_fetch: bool) -> nn.Module:
+def make_classifier(
+    encoder: str, classes: int, lora_rank: int, may_fetch: bool, options: lora.PeftOptions = lora.DEFAULTS
+) -> nn.Module:
     """Return the encoder with a classification head. With LoRA, the head is trained in full."""
     model = hugging_face.classifier(encoder, classes, may_fetch)
     head = [name for name, part in model.named_children() if part is not model.base_model and lora.layers(part)]
     # No probe: a short input changes some encoders for good. BigBird would switch from sparse to full attention
-    return lora.adapted(model, tuning.lora_rank, head, options=tuning)
+    return lora.adapted(model, lora_rank, head, options=options)
 
 
 def grouped(batch: Batch, parts: int, device: str) -> Iterator[tuple[Tensor, Batch]]:

@@ -334,13 +334,24 @@ class LanguageTask(ShardableTask, ChecksummedTask):
             self.maker = self.own_network.make
             return
         if self.pretrained and recipe.model.startswith(hugging_face.PREFIX) and not recipe.stored_run:
-            hugging_face.check_has_no_encoder(recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
+            is_frozen = bool(recipe.model_options.get("lora_rank")) and not recipe.init_from
+            warning = hugging_face.check_decoder(recipe.model.removeprefix(hugging_face.PREFIX), is_frozen, may_fetch)
+            if warning:
+                self.say(warning)
         vocabulary = self.classes
         if self.pretrained and self.largest_token:
             # Some tokenizers have a few more tokens than their pretrained models, for images or padding.
             vocabulary = self.largest_token + 1
         options = models.with_tokens_of(recipe.stored_run, recipe.model_options)
-        self.maker = models.find(recipe.model, vocabulary, positions, options, may_fetch, self._added_tokens())
+        self.maker = models.find(
+            recipe.model,
+            vocabulary,
+            positions,
+            options,
+            may_fetch,
+            self._added_tokens(),
+            is_stored=bool(recipe.stored_run),
+        )
         self._size_of_model = partial(models.size_of, recipe.model, vocabulary, positions, options)
 
     def estimate_model_size(self) -> ModelSize | None:

@@ -1,14 +1,15 @@
 """Which parts of a language model get adapters, and which models and options are refused."""
 
 import re
+from copy import deepcopy
 
 import pytest
 import torch
 from conftest import error_line
 from support.inference_commands import train
 
-from benchmarks.common import lora
 from benchmarks.nlp import models
+from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.encoder_task import make_classifier
 from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.nlp.models import experts
@@ -17,7 +18,7 @@ from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.config.recipe_file import parse_settings
 from horovod_dpsgd.training.startup import initial_model
-from nlp.test_pretrained import chat_task, save_language_model, save_tokenizer, transformers
+from nlp.test_pretrained import TEMPLATE, chat_task, save_language_model, save_tokenizer, transformers
 
 peft = pytest.importorskip("peft")
 pytestmark = pytest.mark.usefixtures("cache")
@@ -66,12 +67,26 @@ def test_an_adapter_that_changes_the_logits_is_refused(tmp_path, monkeypatch):
     assert "NaN" in error_line(RecipeError, adapted, base, target_modules=["lm_head"], use_dora=True)
     monkeypatch.setattr(peft.tuners.lora.LoraLayer, "reset_lora_parameters", lambda *_, **__: None)
     assert "changes the model's logits" in error_line(RecipeError, adapted, base)
+    recipe = chat_task(base, model_options={"lora_rank": 2}).recipe
+    recipe.stored_run = tmp_path / "run"
+    assert ChatTask(recipe).make_model().peft_config  # a stored run still opens
 
 
-def test_an_encoder_decoder_model_is_refused(tmp_path):
-    save_tokenizer(tmp_path / "base", eos_token="</s>")
-    transformers.BartConfig().save_pretrained(tmp_path / "base")
-    assert "encoder-decoder" in error_line(RecipeError, chat_task, tmp_path / "base")
+def test_the_decoder_of_bart_is_trained_with_a_warning_unless_lora_would_freeze_random_embeddings(tmp_path, capsys):
+    base = tmp_path / "base"
+    config = transformers.BartConfig(vocab_size=512, d_model=16, encoder_layers=0, decoder_layers=1, decoder_ffn_dim=8)
+    decoder = transformers.BartForCausalLM(deepcopy(config))
+    save_tokenizer(base, eos_token="</s>", chat_template=TEMPLATE)
+    config.save_pretrained(base)
+    torch.save(decoder.state_dict(), base / "pytorch_model.bin")
+    chat_task(base, model_options={"lora_rank": 2})
+    assert "only its decoder is used:" in capsys.readouterr().err
+
+    layers = {key: weight for key, weight in decoder.state_dict().items() if ".layers." in key}
+    torch.save(layers, base / "pytorch_model.bin")
+    chat_task(base, model_options={"lora_rank": 0})
+    assert "with random embeddings" in capsys.readouterr().err
+    assert "would freeze" in error_line(RecipeError, chat_task, base, model_options={"lora_rank": 2})
 
 
 def test_starting_from_an_adapter_of_another_scale_warns(tmp_path, learners, capsys):
@@ -87,7 +102,7 @@ def test_starting_from_an_adapter_of_another_scale_warns(tmp_path, learners, cap
 def test_adapters_leave_big_bird_its_sparse_attention(tmp_path):
     config = transformers.BigBirdConfig(vocab_size=80, hidden_size=12, intermediate_size=8, num_hidden_layers=1)
     transformers.BigBirdModel(config).save_pretrained(tmp_path)
-    model = make_classifier(str(tmp_path), 2, lora.Tuning(pretrained=True, lora_rank=2), may_fetch=False)
+    model = make_classifier(str(tmp_path), 2, lora_rank=2, may_fetch=False)
     assert model.bert.attention_type == "block_sparse"
 
 

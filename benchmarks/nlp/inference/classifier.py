@@ -182,7 +182,7 @@ class TextClassifier(TextModel, RecordedClassifier):
         else:
             encoder = self.recipe.model.removeprefix(hugging_face.PREFIX)
             tuning = parse(ModelOptions, "model_options", self.recipe.model_options)
-            model = make_classifier(encoder, len(self._classes), tuning, may_fetch=True)
+            model = make_classifier(encoder, len(self._classes), tuning.lora_rank, may_fetch=True, options=tuning)
         hugging_face.limit_length(self._tokenizer, model)  # an older run may have saved a higher limit
         return self.loaded(model)
 

@@ -197,7 +197,8 @@ class LanguageModel(TextModel):
             return self.loaded(model)
         options = models.with_tokens_of(self.run, self.recipe.model_options)
         tokens = 0 if options.get("pretrained") else self._encoder.vocabulary  # a pretrained model keeps its own
-        return self.loaded(models.find(self.recipe.model, tokens, self._options.block_size, options)())
+        maker = models.find(self.recipe.model, tokens, self._options.block_size, options, is_stored=True)
+        return self.loaded(maker())
 
     @cached_property
     def _encoder(self) -> Encoder:

@@ -69,6 +69,7 @@ def find(
     options: dict[str, Any],
     may_fetch: bool = True,
     added_tokens: Sequence[int] = (),
+    is_stored: bool = False,
 ) -> Maker:
     """Return a function that makes the model with this name and these options, for blocks of up to `positions` tokens.
 
@@ -77,6 +78,7 @@ def find(
     Args:
         may_fetch: Whether `hf:` models may be downloaded from the hub.
         added_tokens: The special and added tokens in the data. LoRA trains the embeddings of those that look untrained.
+        is_stored: Whether it is a stored run's. Its adapter is then not checked, since it was trained as it is.
     """
     common = _common(options)
     others = _others(options)
@@ -93,7 +95,7 @@ def find(
     place = name.removeprefix(hugging_face.PREFIX)
     config = _config(name, vocabulary, positions, options, may_fetch)
     maker = partial(hugging_face.make, config, place if common.pretrained else None, getattr(torch, common.base_dtype))
-    return partial(_make, maker, common, added_tokens)
+    return partial(_make, maker, common, added_tokens, is_stored)
 
 
 def size_of(name: str, vocabulary: int, positions: int, options: dict[str, Any]) -> ModelSize | None:
@@ -144,7 +146,7 @@ def _common(options: dict[str, Any]) -> CommonOptions:
     return parse(CommonOptions, "model_options", given)
 
 
-def _make(maker: Maker, options: CommonOptions, added_tokens: Sequence[int] = ()) -> nn.Module:
+def _make(maker: Maker, options: CommonOptions, added_tokens: Sequence[int] = (), is_stored: bool = False) -> nn.Module:
     model: Any = maker()
     for gain in layer_norm_gains(model):
         if options.layer_norm_init == "normal":
@@ -160,7 +162,7 @@ def _make(maker: Maker, options: CommonOptions, added_tokens: Sequence[int] = ()
             say(f"warning: {type(model).__name__} has no activation checkpointing, so all activations are kept")
     frozen = [name for name in lora.layers(model) if not model.get_submodule(name).weight.requires_grad]
     tokens = _trained_tokens(model, options, added_tokens)
-    probe = partial(adapters.sample_logits, tokens=tokens)
+    probe = None if is_stored else partial(adapters.sample_logits, tokens=tokens)
     return lora.adapted(model, options.lora_rank, without=frozen, tokens=tokens, options=options, probe=probe)
 
 
