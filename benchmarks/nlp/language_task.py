@@ -333,11 +333,9 @@ class LanguageTask(ShardableTask, ChecksummedTask):
             self.own_network = OwnLanguageModel(recipe, self.classes, positions)
             self.maker = self.own_network.make
             return
-        if self.pretrained and recipe.model.startswith(hugging_face.PREFIX) and not recipe.stored_run:
-            is_frozen = bool(recipe.model_options.get("lora_rank")) and not recipe.init_from
-            warning = hugging_face.check_decoder(recipe.model.removeprefix(hugging_face.PREFIX), is_frozen, may_fetch)
-            if warning:
-                self.say(warning)
+        has_trained_weights = recipe.stored_run or recipe.init_from
+        if self.pretrained and recipe.model.startswith(hugging_face.PREFIX) and not has_trained_weights:
+            hugging_face.check_has_no_encoder(recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
         vocabulary = self.classes
         if self.pretrained and self.largest_token:
             # Some tokenizers have a few more tokens than their pretrained models, for images or padding.

@@ -1,7 +1,6 @@
 """Which parts of a language model get adapters, and which models and options are refused."""
 
 import re
-from copy import deepcopy
 
 import pytest
 import torch
@@ -72,21 +71,18 @@ def test_an_adapter_that_changes_the_logits_is_refused(tmp_path, monkeypatch):
     assert ChatTask(recipe).make_model().peft_config  # a stored run still opens
 
 
-def test_the_decoder_of_bart_is_trained_with_a_warning_unless_lora_would_freeze_random_embeddings(tmp_path, capsys):
+def test_an_encoder_decoder_model_is_refused_unless_an_earlier_run_has_trained_its_decoder(tmp_path):
     base = tmp_path / "base"
     config = transformers.BartConfig(vocab_size=512, d_model=16, encoder_layers=0, decoder_layers=1, decoder_ffn_dim=8)
-    decoder = transformers.BartForCausalLM(deepcopy(config))
+    transformers.BartForConditionalGeneration(config).save_pretrained(base)
     save_tokenizer(base, eos_token="</s>", chat_template=TEMPLATE)
-    config.save_pretrained(base)
-    torch.save(decoder.state_dict(), base / "pytorch_model.bin")
-    chat_task(base, model_options={"lora_rank": 2})
-    assert "only its decoder is used:" in capsys.readouterr().err
+    assert "encoder-decoder" in error_line(RecipeError, chat_task, base)
+    assert isinstance(chat_task(base, init_from=tmp_path).make_model(), transformers.BartForCausalLM)
 
-    layers = {key: weight for key, weight in decoder.state_dict().items() if ".layers." in key}
-    torch.save(layers, base / "pytorch_model.bin")
-    chat_task(base, model_options={"lora_rank": 0})
-    assert "with random embeddings" in capsys.readouterr().err
-    assert "would freeze" in error_line(RecipeError, chat_task, base, model_options={"lora_rank": 2})
+
+def test_the_decoder_of_whisper_takes_adapters_as_a_language_model(tmp_path):
+    sizes = {"decoder_layers": 1, "decoder_attention_heads": 2, "decoder_ffn_dim": 8}
+    assert adapted(save_language_model(tmp_path / "base", "whisper", **sizes)).targeted_module_names
 
 
 def test_starting_from_an_adapter_of_another_scale_warns(tmp_path, learners, capsys):

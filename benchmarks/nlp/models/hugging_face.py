@@ -63,24 +63,14 @@ def named_config(
     return config
 
 
-def check_decoder(name: str, is_frozen: bool, may_fetch: bool) -> str:
-    """Return a warning for a model such as BART, of which AutoModelForCausalLM loads only the decoder, or else "".
-
-    Raises RecipeError if that decoder `is_frozen` and gets random embeddings, which it could then never learn.
-    """
+def check_has_no_encoder(name: str, may_fetch: bool) -> None:
+    """Raise RecipeError for a model such as BART, of which AutoModelForCausalLM would load only the decoder."""
     config = read("AutoConfig", name, may_fetch)
-    if not config.is_encoder_decoder:
-        return ""
-    with only_errors(), torch.random.fork_rng(devices=[]):
-        decoder = read_model("AutoModelForCausalLM", name, may_fetch, dtype="auto")
-    problem = f"model {PREFIX}{name} is an encoder-decoder model ({config.model_type}), and only its decoder is used"
-    advice = "choose a decoder-only model, such as Llama or GPT-2"
-    embeddings = decoder.get_input_embeddings().weight
-    if any(weight is embeddings and key in decoder.new_weights for key, weight in decoder.named_parameters()):
-        problem += ", with random embeddings"
-        if is_frozen:
-            raise RecipeError(f"{problem} that LoRA would freeze: set model_options.lora_rank=0, or {advice}")
-    return f"warning: {problem}: for better results, {advice}"
+    if config.is_encoder_decoder:
+        raise RecipeError(
+            f"model {PREFIX}{name} is an encoder-decoder model ({config.model_type}): "
+            "choose a decoder-only model, such as Llama or GPT-2"
+        )
 
 
 def _configure_pretrained(config: PretrainedConfig, name: str, vocabulary: int, options: dict[str, Any]) -> None:

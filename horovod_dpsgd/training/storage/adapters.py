@@ -21,7 +21,8 @@ def sample_logits(model: Any, tokens: Sequence[int] = ()) -> Tensor:
     inputs = torch.tensor([[*tokens[:1], 1, 2, 3]])
     if not model.can_generate():  # some encoders pool their input, and need a longer one
         inputs = inputs.repeat(1, 2)
-    if model.config.model_type != "whisper":
+    takes_audio = model.config.model_type == "whisper" and model.config.is_encoder_decoder
+    if not takes_audio:
         if model.config.is_encoder_decoder:  # BART classifies a text by its end token
             inputs[0, -1] = model.config.eos_token_id
         return model(input_ids=inputs, attention_mask=torch.ones_like(inputs)).logits
