@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from benchmarks.asr.loading import features
 from benchmarks.asr.loading.layouts import RecordedUtterance
+from benchmarks.asr.loading.sound.stream_cache import REVISION
 from benchmarks.common import cache
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_json
@@ -17,7 +18,6 @@ from horovod_dpsgd.terminal.installed import version
 from horovod_dpsgd.terminal.progress import bar
 from horovod_dpsgd.training.storage.data_record import digest
 
-REVISION = 3  # raise it if the same file gets another duration, so that cached ones are not used
 THREADS = 8  # they mostly wait for the disk
 AT_ONCE = 1_000  # recordings that are handed to them
 SAMPLED_BYTES = 2**14  # at each place by which a file is recognized

@@ -16,13 +16,14 @@ from horovod_dpsgd.system.files import atomic_file, write_json
 
 log = logging.getLogger(__name__)
 
+REVISION = 3  # raise it if a scan of the same file gives another result, so that cached ones are not used
 STREAMS = "streams.json"
 SEEK_TABLES = "seek_tables.npy"
 _scanning = threading.Lock()  # the threads of a survey get parts of the same file
 
 
 def load_or_scan(path: Path, scan: Callable[[], list[Stream]]) -> list[Stream]:
-    folder = cache_folder("streams") / key_of(fingerprint([path]))
+    folder = cache_folder("streams") / key_of((REVISION, fingerprint([path])))
     with _scanning:
         streams = _load(folder)
         if streams is None:
