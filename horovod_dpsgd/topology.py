@@ -344,6 +344,13 @@ class Lazy(Topology):
         strength = self.strength(step)
         return row if strength == 1 else {k: (k == rank) * (1 - strength) + strength * row[k] for k in row}
 
+    def partners(self, step: int, rank: int) -> list[int]:
+        # Not through `row`: estimates of the traffic look ahead, and a schedule of strengths may end with the run
+        exchange = self.exchange(step)
+        if exchange is None:
+            return []
+        return [k for k in self._graph.row(exchange, rank) if k != rank]
+
     def partner(self, step: int, rank: int) -> int | None:
         exchange = self.exchange(step)
         return None if exchange is None else self._graph.partner(exchange, rank)

@@ -315,3 +315,10 @@ def test_a_lazy_topology_has_the_other_s_matrices_now_and_then_and_in_part():
 def test_a_lazy_topology_mixes_at_some_time_and_not_too_far(options):
     with pytest.raises(ValueError, match="must be"):
         Lazy(create("ring", 4), **options)
+
+
+def test_partners_are_known_beyond_the_end_of_a_schedule_of_strengths():
+    schedule = [0.5, 0.5]
+    lazy = Lazy(create("ring", 4), 2, lambda step: schedule[step])
+    assert lazy.partners(100, 0) == []
+    assert sorted(lazy.partners(101, 0)) == [1, 3]

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from horovod_dpsgd.script.checks import unlike_data
+from horovod_dpsgd.topology import Matching, lazy
 
 
 def run(steps, pull=0.0, momentum=0.9, strength=1.0, has_idle_peers=False):
@@ -19,7 +20,7 @@ def run(steps, pull=0.0, momentum=0.9, strength=1.0, has_idle_peers=False):
         settings=SimpleNamespace(compression_ratio=None),
         parameters=SimpleNamespace(parameters=[distance]),
         optimizer=SimpleNamespace(param_groups=[{"momentum": momentum}]),
-        topology=SimpleNamespace(exchange=lambda step: step, strength=lambda step: strength),
+        topology=lazy(Matching(2), 1, strength),
     )
     check = unlike_data.UnlikeDataCheck(algorithm, lambda: has_idle_peers)
     check.note_new_exchange()

@@ -18,6 +18,7 @@ from horovod_dpsgd.algorithms.samples import Sample
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.topology import Lazy
 
 WINDOW = 20  # exchanges whose moves are added up, at least
 WINDOWS = 8  # in one measurement
@@ -89,7 +90,7 @@ class UnlikeDataCheck(StepObserver):
         if self._left_in_window <= 0:
             self._window_starts.append(len(self._before))
             self._left_in_window = _window_length(algorithm)
-        self._left_in_window -= algorithm.topology.strength(algorithm.step)  # weak averages take longer to undo noise
+        self._left_in_window -= _strength(algorithm)  # weak averages take longer to undo noise
         self._after_average()  # if an exception has cut the last step short
         self._before.append(self._sample.copy())
 
@@ -132,13 +133,23 @@ class UnlikeDataCheck(StepObserver):
             )
 
 
+def _strength(algorithm: Decentralized) -> float:
+    """Return this step's mixing strength. A script's own topology may use the name `strength` for something else."""
+    topology = algorithm.topology
+    return topology.strength(algorithm.step) if isinstance(topology, Lazy) else 1.0
+
+
 def _window_length(algorithm: Decentralized) -> int:
     """Return the exchanges in a window: at least twice as many as the steps for which momentum remembers a gradient."""
     length = WINDOW
     if algorithm.settings.compression_ratio:  # an exchange moves only some of the weights, so the sums are noisier
         length *= 2
     for group in algorithm.optimizer.param_groups:
-        momentum = group["betas"][0] if "betas" in group else group.get("momentum")
+        match group.get("betas"):  # a script can put anything into a group whose optimizer does not read it
+            case [first, *_]:
+                momentum = first
+            case _:
+                momentum = group.get("momentum")
         if isinstance(momentum, float) and momentum < 1:  # reading a tensor could wait for the GPU
             length = max(length, round(2 / (1 - momentum)))
     return length
