@@ -28,13 +28,15 @@ def _is_set(variable: str) -> bool:
 
 
 def refuse_gloo() -> None:
-    """Raise MachineError if horovodrun has started this job without MPI. Call it if nothing connects the ranks."""
+    """Raise MachineError if horovodrun has started several ranks without MPI. Call it if nothing connects them."""
+    if processes.environment_size() <= 1:
+        return
     if _is_set("HOROVOD_ELASTIC"):
         raise MachineError(
             "DPSGD cannot run in Horovod's elastic mode (horovodrun --min-np or --host-discovery-script): for fault "
             "tolerance, start the job with `horovod-dpsgd elastic` (docs/horovod.md)"
         )
-    if os.environ.get("HOROVOD_CONTROLLER") == "gloo" and processes.environment_size() > 1:
+    if os.environ.get("HOROVOD_CONTROLLER") == "gloo":
         raise MachineError(
             "DPSGD cannot connect the ranks of horovodrun --gloo: use horovodrun --mpi. Without MPI, remove Horovod "
             "from the script and use torchrun (docs/horovod.md)"

@@ -17,15 +17,10 @@ from horovod_dpsgd.pytorch.optimizers import parameters_of
 WRAPPERS = ("_orig_mod", "module", "_checkpoint_wrapped_module")  # in the names of tensors
 
 
-def is_called_by(prefix: str) -> bool:
-    """Return whether a module whose name has this prefix is among the callers, for libraries that have no hook."""
-    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(inspect.currentframe()))
-    return any(str(module).startswith(prefix) for module in modules)
-
-
 def is_called_by_dcp() -> bool:
-    """Return whether `torch.distributed.checkpoint` (DCP) is among the callers."""
-    return is_called_by("torch.distributed.checkpoint.")
+    """Return whether `torch.distributed.checkpoint` (DCP) is among the callers. It has no hook that would say so."""
+    modules = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(inspect.currentframe()))
+    return any(str(module).startswith("torch.distributed.checkpoint.") for module in modules)
 
 
 def wait_for_staging() -> None:

@@ -3,13 +3,21 @@
 Horovod is never imported here. If the script has imported it, only its public names are read.
 """
 
+import functools
+import inspect
 import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
-from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job.learners import Learners
+import torch
 
-BROADCASTS = "horovod.torch.functions"  # the module of `hvd.broadcast_optimizer_state`
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.combined import members_of
+from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.system import processes
+
 STALL_HINT = (
     "Unless a rank is just slow, it probably waits in a collective call of Horovod, such as hvd.allreduce() or "
     "hvd.join(): all ranks must make these between the same steps (docs/horovod.md)"
@@ -60,33 +68,67 @@ def check_reduction(op: int | None, process_set: Any) -> None:
         )
 
 
+@functools.cache
+def _warn_once(message: str) -> None:
+    log.warning(message)
+
+
 def check_size(ranks: int) -> None:
-    """Raise ValueError if Horovod connects only some of the job's `ranks`."""
+    """Warn if Horovod connects only some of the job's `ranks`. A script may mean that, as for a host's metrics."""
     hvd = _running()
-    if hvd and hvd.size() < ranks:
-        raise ValueError(
-            f"hvd.size() is {hvd.size()}, but DPSGD would average over all {ranks} ranks of the job. If "
-            "hvd.init(comm=...) divides them, start a separate job for each group. If the launcher does not use MPI, "
-            "change to horovodrun or remove Horovod from the script (docs/horovod.md)"
+    if hvd and hvd.size() < ranks and hvd.rank() == 0:
+        _warn_once(
+            f"hvd.size() is {hvd.size()}, but DPSGD trains one model on all {ranks} ranks of the job. If Horovod's "
+            "groups should train separate models, start a job for each. Otherwise divide the data by dpsgd.rank() "
+            "and dpsgd.size() (docs/horovod.md)"
         )
 
 
 def check_job(job: Learners) -> None:
-    """Raise ValueError or MachineError if the script has started Horovod in a way that does not fit this job."""
+    """Warn if the script has started Horovod in a way that may not fit this job."""
     hvd = _running()
-    if not hvd or job.size == 1:
+    if not hvd or job.size == 1 or hvd.rank() != 0:
         return
     check_size(job.size)
-    if hvd.rank() == 0 and job.rank != 0:
-        raise ValueError(
-            f"Horovod's rank 0 is rank {job.rank} of the job, so its weights would be replaced by another rank's: "
-            "call hvd.init() without reordering the ranks"
+    if hvd.size() == job.size and job.rank != 0:
+        _warn_once(
+            f"Horovod's rank 0 is rank {job.rank} of the job, but DPSGD starts from the weights of the job's rank 0: "
+            "load checkpoints where dpsgd.rank() is 0, or call hvd.init() without reordering the ranks"
         )
     if job.group.uses_mpi and hvd.mpi_enabled() and not hvd.mpi_threads_supported():
-        raise MachineError(
-            "Horovod and DPSGD call MPI from different threads, which needs MPI_THREAD_MULTIPLE: remove horovodrun's "
-            "--mpi-threads-disable (HOROVOD_MPI_THREADS_DISABLE), or use an MPI that supports threads"
+        _warn_once(
+            "Horovod and DPSGD call MPI from different threads, which can crash or hang without MPI_THREAD_MULTIPLE: "
+            "remove horovodrun's --mpi-threads-disable (HOROVOD_MPI_THREADS_DISABLE), or use an MPI that supports "
+            "threads"
         )
+
+
+def root_of_broadcast(learners: Learners) -> int | None:
+    """Return the rank that sends, if `hvd.broadcast_optimizer_state` is among the callers. Then it is collective.
+
+    Returns None for other callers, and if Horovod does not connect the same ranks as `learners`.
+    """
+    hvd = _running()
+    if not hvd or hvd.size() != learners.size or processes.is_elastic():
+        return None
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        is_of_horovod = str(frame.f_globals.get("__name__")).startswith("horovod.")
+        if is_of_horovod and frame.f_code.co_name == "broadcast_optimizer_state":
+            horovod_ranks = learners.gather(hvd.rank(), "hvd.broadcast_optimizer_state()")
+            return horovod_ranks.index(frame.f_locals["root_rank"])
+    return None
+
+
+@contextmanager
+def keeping_groups(optimizer: torch.optim.Optimizer) -> Iterator[None]:
+    """Let a load inside the block update the parameter groups in place, as Horovod does. A script may hold them."""
+    members = members_of(optimizer)
+    before = [member.param_groups for member in members]
+    yield
+    for member, groups in zip(members, before, strict=True):
+        for index, group in enumerate(groups):
+            group.update(member.param_groups[index])
+            member.param_groups[index] = group
 
 
 def stall_hint() -> str | None:

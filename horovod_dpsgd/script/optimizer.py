@@ -29,7 +29,7 @@ from horovod_dpsgd.job.signals import Minutes
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
 from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.combined import CombinedOptimizer, members_of
-from horovod_dpsgd.pytorch.state import is_called_by, is_called_by_dcp
+from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import choice, horovod_compat, lifetime, mean
 from horovod_dpsgd.script.checkpoints.checkpoint import Checkpoint
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments, warn_if_merged
@@ -40,7 +40,7 @@ from horovod_dpsgd.script.epochs import Epochs, Intervals
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state import state_sync
 from horovod_dpsgd.script.step.participant import Participant, answer_peers
-from horovod_dpsgd.script.wrapper import Wrapper
+from horovod_dpsgd.script.wrapper import Wrapper, unless_wrapped_has_it
 from horovod_dpsgd.system import processes
 
 if TYPE_CHECKING:
@@ -112,7 +112,6 @@ class DecentralizedOptimizer(Wrapper):
     Raises:
         ValueError: If an argument is invalid, the learners' models or topologies differ, the model or optimizer
             communicates between ranks itself, or `rescale_updates` or `slow_momentum` does not support the optimizer.
-            Also if the script has started Horovod on a different set of ranks than the job's.
         MachineError: If the learners cannot connect, or `asynchronous` lacks MPI or shared memory.
     """
 
@@ -206,7 +205,6 @@ class DecentralizedOptimizer(Wrapper):
         may_communicate = is_elastic or replica.is_sharded or job.size == 1 or kind == "ssgd"
         self._updates = LocalUpdates(optimizer, is_trusted=may_communicate or is_of_pytorch(optimizer))
         self.has_overflowed = False  # in the last step, under GradScaler
-        self._horovod_may_step = False
 
     @never_compiled
     def step(self, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
@@ -218,10 +216,6 @@ class DecentralizedOptimizer(Wrapper):
             return self._step_with_closure(closure, *args, **kwargs)
         if closure is not None or args:  # the wrapped optimizer's first argument may be something else
             args = (closure, *args)
-        if self._horovod_may_step:
-            self._horovod_may_step = False
-            if is_called_by(horovod_compat.BROADCASTS):
-                return self._broadcast_for_horovod()
         if not getattr(self, "state", None) and is_called_by_dcp():
             # torch.distributed.checkpoint steps a new optimizer only to make it create its state.
             return self.optimizer.step()
@@ -291,16 +285,15 @@ class DecentralizedOptimizer(Wrapper):
         participant.note_gradients_used()
         return loss
 
-    def _broadcast_for_horovod(self) -> None:
-        """Do the work of `hvd.broadcast_optimizer_state`. Collective.
+    def _broadcast_for_horovod(self, root: int) -> dict[str, Any]:
+        """Do the work of `hvd.broadcast_optimizer_state`, and return a state that leaves it nothing to do. Collective.
 
         That function calls `step()` on the ranks whose state is empty, which after a resume are all but rank 0. It also
-        knows nothing of the step count and the rest of our state. So `state_dict` shows it an empty state on every
-        rank. It then calls `step()` on all of them, which leads here, and finds nothing to send afterwards.
+        knows nothing of the step count and the rest of our state.
         """
-        self.optimizer.zero_grad()  # Horovod has given every parameter a gradient
-        with self._inside("hvd.broadcast_optimizer_state()"):
-            self.participant.broadcast_optimizer_state()
+        with self._inside("hvd.broadcast_optimizer_state()"), horovod_compat.keeping_groups(self.optimizer):
+            self.participant.broadcast_optimizer_state(root)
+        return {"state": {0: {}}, "param_groups": []}
 
     @never_compiled
     def zero_grad(self, set_to_none: bool = True) -> None:
@@ -337,19 +330,19 @@ class DecentralizedOptimizer(Wrapper):
         """
         return self.participant.replica.no_sync()
 
+    @unless_wrapped_has_it
     def synchronize(self, *args: Any, **kwargs: Any) -> Any:
         """Do nothing, for scripts that wait for Horovod's all-reduce here. Each learner keeps its own gradients.
 
         If the wrapped optimizer has a method of this name, it is called with `*args` and `**kwargs`.
         """
-        if hasattr(self.optimizer, "synchronize"):
-            return self.optimizer.synchronize(*args, **kwargs)
-        return None
 
+    @unless_wrapped_has_it
     def skip_synchronize(self) -> AbstractContextManager[None]:
         """Return a context manager that does nothing, for Horovod scripts. Inside it `step()` averages as usual."""
         return nullcontext()
 
+    @unless_wrapped_has_it
     def set_backward_passes_per_step(self, passes: int) -> None:
         """Do nothing, for Horovod scripts. The number of `passes` can change from step to step without notice."""
 
@@ -528,9 +521,9 @@ class DecentralizedOptimizer(Wrapper):
         """
         participant = self.participant
         participant.replica.refresh()
-        if is_called_by(horovod_compat.BROADCASTS):  # see `_broadcast_for_horovod`
-            self._horovod_may_step = True
-            return {"state": {}, "param_groups": []}
+        root = horovod_compat.root_of_broadcast(self.algorithm.learners)
+        if root is not None:
+            return self._broadcast_for_horovod(root)
         if not is_called_by_dcp():
             return self._run.state_for_script()
 

@@ -1,12 +1,17 @@
 """Wrap an optimizer, so that scripts, schedulers and frameworks can use the wrapper in its place."""
 
 import copy
+import inspect
 import logging
-from typing import Any
+from collections.abc import Callable
+from types import MethodType
+from typing import Any, TypeVar, cast
 
 import torch
 
 log = logging.getLogger(__name__)
+
+Method = TypeVar("Method", bound=Callable[..., Any])
 
 # What the wrapper keeps for itself. A fused optimizer that saw GradScaler's attributes would unscale a second time
 OWN = {"optimizer", "algorithm", "participant", "has_overflowed", "grad_scale", "found_inf"}
@@ -15,6 +20,23 @@ OWN = {"optimizer", "algorithm", "participant", "has_overflowed", "grad_scale", 
 def _of_the_wrapped(name: str) -> property:
     """Return a property that is an attribute of the wrapped optimizer."""
     return property(lambda self: getattr(self.optimizer, name), lambda self, new: setattr(self.optimizer, name, new))
+
+
+class _Fallback:
+    """An attribute of the wrapped optimizer, with a method of the wrapper as its default."""
+
+    def __init__(self, method: Callable[..., Any]) -> None:
+        self._method = method
+
+    def __get__(self, wrapper: Any, _owner: type) -> Any:
+        if wrapper is None:
+            return self._method
+        return getattr(wrapper.optimizer, self._method.__name__, MethodType(self._method, wrapper))
+
+
+def unless_wrapped_has_it(method: Method) -> Method:
+    """Decorate a method of a `Wrapper`, so that it does not hide the wrapped optimizer's attribute of that name."""
+    return cast(Method, _Fallback(method))
 
 
 class Wrapper(torch.optim.Optimizer):
@@ -47,8 +69,10 @@ class Wrapper(torch.optim.Optimizer):
             delattr(self.optimizer, name)
 
     def _owns(self, name: str) -> bool:
-        if name in OWN or name in vars(self) or hasattr(type(self), name) or "optimizer" not in vars(self):
+        if name in OWN or name in vars(self) or "optimizer" not in vars(self):
             return True
+        if hasattr(type(self), name):
+            return not isinstance(inspect.getattr_static(type(self), name), _Fallback)
         return name.startswith("_") and (name == "_step_supports_amp_scaling" or name not in vars(self.optimizer))
 
     def __reduce__(self) -> tuple[Any, ...]:

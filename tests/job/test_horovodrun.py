@@ -12,13 +12,15 @@ from horovod_dpsgd.system import processes
 
 @pytest.mark.parametrize(
     ("variables", "flag"),
-    [({"HOROVOD_SIZE": "2"}, "--gloo"), ({"HOROVOD_SIZE": "1", "HOROVOD_ELASTIC": "1"}, "--min-np")],
+    [({"HOROVOD_SIZE": "2"}, "--gloo"), ({"HOROVOD_SIZE": "2", "HOROVOD_ELASTIC": "1"}, "--min-np")],
 )
 def test_a_launch_without_mpi_is_refused(monkeypatch, variables, flag):
     monkeypatch.setattr(os, "environ", {"HOROVOD_CONTROLLER": "gloo", **variables})
     monkeypatch.setattr(processes, "size_by_pytorch", lambda: 0)  # another test may have made a process group
     with pytest.raises(MachineError, match=flag):
         find()
+    os.environ["HOROVOD_SIZE"] = "1"
+    horovodrun.refuse_gloo()  # a single rank needs no connection
 
 
 def test_exactly_the_flags_that_were_given_are_named(monkeypatch, caplog):

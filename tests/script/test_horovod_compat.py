@@ -10,7 +10,6 @@ import torch
 from conftest import REPOSITORY, find_program
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.script import horovod_compat
 
 
@@ -44,13 +43,12 @@ def test_the_example_resumes_and_ends_at_horovods_loss(mpirun, tmp_path, soak):
         assert last < loaded == by_horovod[-1]
 
 
-def test_reordered_ranks_and_an_mpi_without_threads_are_refused(monkeypatch):
+def test_reordered_ranks_and_an_mpi_without_threads_get_a_warning(monkeypatch, caplog):
     hvd = Mock(size=lambda: 2, rank=lambda: 0, mpi_threads_supported=lambda: False)
     monkeypatch.setitem(sys.modules, "horovod.torch", hvd)
-    with pytest.raises(ValueError, match="Horovod's rank 0 is rank 1 of the job"):
-        horovod_compat.check_job(Mock(size=2, rank=1))
-    with pytest.raises(MachineError, match="--mpi-threads-disable"):
-        horovod_compat.check_job(Mock(size=2, rank=0))
+    horovod_compat.check_job(Mock(size=2, rank=1))
+    assert "Horovod's rank 0 is rank 1 of the job" in caplog.text
+    assert "--mpi-threads-disable" in caplog.text
 
 
 def test_a_stall_does_not_name_a_horovod_that_is_only_imported(monkeypatch):
@@ -58,10 +56,13 @@ def test_a_stall_does_not_name_a_horovod_that_is_only_imported(monkeypatch):
     assert horovod_compat.stall_hint() is None
 
 
-def test_the_wrapped_optimizers_own_synchronize_is_still_called():
+@pytest.mark.parametrize("name", ["synchronize", "skip_synchronize", "set_backward_passes_per_step"])
+def test_horovods_methods_do_not_hide_those_of_the_wrapped_optimizer(name):
     model = torch.nn.Linear(2, 1)
     plain = torch.optim.SGD(model.parameters())
     optimizer = dpsgd.DecentralizedOptimizer(plain, model)
-    plain.synchronize = lambda stream: f"waited for {stream}"
-    assert optimizer.synchronize("copies") == "waited for copies"
+    setattr(plain, name, lambda stream: f"waited for {stream}")
+    assert getattr(optimizer, name)("copies") == "waited for copies"
+    setattr(optimizer, name, False)
+    assert getattr(plain, name) is getattr(optimizer, name) is False
     optimizer.close()

@@ -5,6 +5,7 @@ nothing says that rank 0 runs one too. So the mistake can only be reported after
 """
 
 from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.script.checks.model_hooks import ModelUsage
 from horovod_dpsgd.script.warnings import log
@@ -19,12 +20,11 @@ class EarlyEvaluationCheck:
         self._usage = usage
         self._is_due = is_first and not processes.is_elastic()
 
-    def compare(self) -> None:
+    def compare(self, learners: Learners) -> None:
         """Call it before the ranks agree on their initial state, or close without one. The first call is collective."""
         if not self._is_due:
             return
         self._is_due = False
-        learners = self._algorithm.learners
         has_evaluated = learners.gather(self._usage.has_evaluated)
         if not any(has_evaluated[1:]):
             return

@@ -185,7 +185,7 @@ class Participant:
         # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained.
         with torch.inference_mode(False):
             kept_by_parameters = self.take_new_parameters()  # a loaded state may concern them, too
-            self._early_evaluation.compare()
+            self._early_evaluation.compare(self.algorithm.learners)
             kept_by_state = self.state_sync.reach()
             self.state_sync.saved_weights.begin()
             if self.algorithm.masters.of:  # a loaded state may have replaced the copies
@@ -197,11 +197,11 @@ class Participant:
             other.state_sync.weights_may_differ = True
         return kept_by_state and kept_by_parameters
 
-    def broadcast_optimizer_state(self) -> None:
-        """Give all ranks rank 0's optimizer state, and the rest of a checkpoint if it has loaded one. Collective."""
+    def broadcast_optimizer_state(self, root: int) -> None:
+        """Give all ranks the optimizer state of `root`, after any checkpoint that rank 0 has loaded. Collective."""
         self.state_sync.is_reached = False  # during training, the others do not know that rank 0 has loaded a state
         self.sync_initial_state()
-        broadcast_state(self.algorithm)
+        broadcast_state(self.algorithm, root)
 
     def take_new_parameters(self) -> bool:
         """Exchange parameters that the script has added or unfrozen. Return whether this learner kept its weights."""
@@ -466,7 +466,8 @@ class Participant:
                 for observer in self.observers:
                     observer.finish()
             if together:
-                self._early_evaluation.compare()  # for a script that only evaluates
+                # For a script that only evaluates, which may take one rank any time
+                self._early_evaluation.compare(self.algorithm.learners.without_timeout())
                 self.algorithm.close()
                 for part in (self.uneven_inputs, self.timing, self.callers, self.skips.reports):
                     part.close()

@@ -28,10 +28,11 @@ def broadcast(model, optimizer):
     hvd.broadcast_optimizer_state(optimizer, root_rank=0)
 
 
-def check_other_groups_than_the_job_are_refused():
+def check_other_groups_than_the_job_get_a_warning():
     hvd.init(comm=MPI.COMM_WORLD.Split(learners.rank))
-    with pytest.raises(ValueError, match=r"hvd.size\(\) is 1, but DPSGD would average over all 2 ranks"):
-        wrap(problems.model())
+    with warnings() as lines:
+        wrap(problems.model()).close()
+    assert ["hvd.size() is 1, but DPSGD trains one model on all 2 ranks" in line for line in lines] == [True]
     hvd.shutdown()
 
 
@@ -99,6 +100,20 @@ def check_a_broadcast_during_training():
     optimizer.close()
 
 
+def check_a_broadcast_obeys_its_root_and_keeps_gradients_and_groups():
+    model, optimizer = with_adamw()
+    group = optimizer.param_groups[0]
+    train(model, optimizer, 0)
+    problems.loss(model, problems.batch(1, hvd.rank())).backward()
+    gradient = model.square.grad.clone()
+    group["lr"] = [0.1, 0.2][hvd.rank()]
+    hvd.broadcast_optimizer_state(optimizer, root_rank=1)
+    assert optimizer.param_groups[0] is group and group["lr"] == 0.2
+    assert torch.equal(model.square.grad, gradient)
+    optimizer.step()
+    optimizer.close()
+
+
 def check_a_state_that_is_sent_as_an_object():
     model, optimizer = with_adamw()
     state = hvd.broadcast_object(optimizer.state_dict())
@@ -130,13 +145,14 @@ def stall():
     hvd.allreduce(torch.ones(1))
 
 
-check_other_groups_than_the_job_are_refused()
+check_other_groups_than_the_job_get_a_warning()
 first_rank_only = hvd.ProcessSet([0])
 hvd.init(comm=MPI.COMM_WORLD, process_sets=[first_rank_only])
 with warnings() as lines:
     check_the_arguments(first_rank_only)
     check_horovods_calls_change_neither_a_new_run_nor_a_resumed_one()
     check_a_broadcast_during_training()
+    check_a_broadcast_obeys_its_root_and_keeps_gradients_and_groups()
     check_a_state_that_is_sent_as_an_object()
     check_the_manuals_loop_for_uneven_inputs()
 assert not lines, lines

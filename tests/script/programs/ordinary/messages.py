@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import copy
 import io
+import time
 from contextlib import nullcontext
+from dataclasses import replace
 
 import pytest
 import torch
@@ -121,6 +123,25 @@ def check_an_evaluation_before_rank_0s_checkpoint_has_arrived_is_named() -> None
                 train(model, optimizer, step)
             optimizer.close()
         assert ["rank 1 has evaluated" in line for line in lines] == [True] * (is_wrong and learners.rank == 0), lines
+
+
+def check_the_comparison_of_evaluated_weights_outwaits_a_long_evaluation() -> None:
+    optimizer = wrap(problems.model())
+    optimizer.algorithm.learners = replace(optimizer.algorithm.learners, stall_timeout=0.1)
+    if learners.rank == 0:
+        time.sleep(0.3)
+    optimizer.close()
+
+
+def check_the_search_for_unlike_data_leaves_a_script_its_names() -> None:
+    class Weak(dpsgd.topology.Ring):
+        strength = 0.25
+
+    model = problems.model()
+    optimizer = wrap(model, topology=Weak(learners.size))
+    optimizer.param_groups[0]["betas"] = None
+    train(model, optimizer, 0)
+    optimizer.close()
 
 
 def check_ranks_with_different_classes_are_named() -> None:
