@@ -333,14 +333,23 @@ class LanguageTask(ShardableTask, ChecksummedTask):
             self.own_network = OwnLanguageModel(recipe, self.classes, positions)
             self.maker = self.own_network.make
             return
-        if self.pretrained and recipe.model.startswith(hugging_face.PREFIX) and not recipe.stored_run:
+        has_trained_weights = recipe.stored_run or recipe.init_from
+        if self.pretrained and recipe.model.startswith(hugging_face.PREFIX) and not has_trained_weights:
             hugging_face.check_has_no_encoder(recipe.model.removeprefix(hugging_face.PREFIX), may_fetch)
         vocabulary = self.classes
         if self.pretrained and self.largest_token:
             # Some tokenizers have a few more tokens than their pretrained models, for images or padding.
             vocabulary = self.largest_token + 1
         options = models.with_tokens_of(recipe.stored_run, recipe.model_options)
-        self.maker = models.find(recipe.model, vocabulary, positions, options, may_fetch, self._added_tokens())
+        self.maker = models.find(
+            recipe.model,
+            vocabulary,
+            positions,
+            options,
+            may_fetch,
+            self._added_tokens(),
+            is_stored=bool(recipe.stored_run),
+        )
         self._size_of_model = partial(models.size_of, recipe.model, vocabulary, positions, options)
 
     def estimate_model_size(self) -> ModelSize | None:

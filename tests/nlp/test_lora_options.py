@@ -7,8 +7,8 @@ import torch
 from conftest import error_line
 from support.inference_commands import train
 
-from benchmarks.common import lora
 from benchmarks.nlp import models
+from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.encoder_task import make_classifier
 from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.nlp.models import experts
@@ -17,7 +17,7 @@ from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.config.recipe_file import parse_settings
 from horovod_dpsgd.training.startup import initial_model
-from nlp.test_pretrained import chat_task, save_language_model, save_tokenizer, transformers
+from nlp.test_pretrained import TEMPLATE, chat_task, save_language_model, save_tokenizer, transformers
 
 peft = pytest.importorskip("peft")
 pytestmark = pytest.mark.usefixtures("cache")
@@ -66,12 +66,23 @@ def test_an_adapter_that_changes_the_logits_is_refused(tmp_path, monkeypatch):
     assert "NaN" in error_line(RecipeError, adapted, base, target_modules=["lm_head"], use_dora=True)
     monkeypatch.setattr(peft.tuners.lora.LoraLayer, "reset_lora_parameters", lambda *_, **__: None)
     assert "changes the model's logits" in error_line(RecipeError, adapted, base)
+    recipe = chat_task(base, model_options={"lora_rank": 2}).recipe
+    recipe.stored_run = tmp_path / "run"
+    assert ChatTask(recipe).make_model().peft_config  # a stored run still opens
 
 
-def test_an_encoder_decoder_model_is_refused(tmp_path):
-    save_tokenizer(tmp_path / "base", eos_token="</s>")
-    transformers.BartConfig().save_pretrained(tmp_path / "base")
-    assert "encoder-decoder" in error_line(RecipeError, chat_task, tmp_path / "base")
+def test_an_encoder_decoder_model_is_refused_unless_an_earlier_run_has_trained_its_decoder(tmp_path):
+    base = tmp_path / "base"
+    config = transformers.BartConfig(vocab_size=512, d_model=16, encoder_layers=0, decoder_layers=1, decoder_ffn_dim=8)
+    transformers.BartForConditionalGeneration(config).save_pretrained(base)
+    save_tokenizer(base, eos_token="</s>", chat_template=TEMPLATE)
+    assert "encoder-decoder" in error_line(RecipeError, chat_task, base)
+    assert isinstance(chat_task(base, init_from=tmp_path).make_model(), transformers.BartForCausalLM)
+
+
+def test_the_decoder_of_whisper_takes_adapters_as_a_language_model(tmp_path):
+    sizes = {"decoder_layers": 1, "decoder_attention_heads": 2, "decoder_ffn_dim": 8}
+    assert adapted(save_language_model(tmp_path / "base", "whisper", **sizes)).targeted_module_names
 
 
 def test_starting_from_an_adapter_of_another_scale_warns(tmp_path, learners, capsys):
@@ -87,7 +98,7 @@ def test_starting_from_an_adapter_of_another_scale_warns(tmp_path, learners, cap
 def test_adapters_leave_big_bird_its_sparse_attention(tmp_path):
     config = transformers.BigBirdConfig(vocab_size=80, hidden_size=12, intermediate_size=8, num_hidden_layers=1)
     transformers.BigBirdModel(config).save_pretrained(tmp_path)
-    model = make_classifier(str(tmp_path), 2, lora.Tuning(pretrained=True, lora_rank=2), may_fetch=False)
+    model = make_classifier(str(tmp_path), 2, lora_rank=2, may_fetch=False)
     assert model.bert.attention_type == "block_sparse"
 
 
