@@ -2,7 +2,6 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -60,22 +59,11 @@ def gains_from_amp() -> bool:
 
 def check_recurrent_layers(model: nn.Module, warn: Callable[[str], None]) -> None:
     """Prepare a model's recurrent layers for `amp`, which PyTorch does not support for them on every device."""
-    lstms = [layer for layer in model.modules() if isinstance(layer, nn.LSTM) and next(layer.parameters()).is_cpu]
-    if lstms and not _can_autocast_lstm_on_cpu():
-        for lstm in lstms:
-            # Not a hook, which a model that calls `forward` directly would skip
-            vars(lstm)["forward"] = partial(_avoid_onednn, warn, lstm.forward)
-    _watch_for_float16(model, warn)
-
-
-def _avoid_onednn(
-    warn: Callable[[str], None], forward: Callable[..., object], *inputs: object, **named: object
-) -> object:
-    """Turn oneDNN off once an LSTM runs under autocast. A model that keeps it in float32 can go on using oneDNN."""
-    if torch.backends.mkldnn.enabled and torch.is_autocast_enabled("cpu"):
+    has_lstm_on_cpu = any(isinstance(layer, nn.LSTM) and next(layer.parameters()).is_cpu for layer in model.modules())
+    if has_lstm_on_cpu and not _can_autocast_lstm_on_cpu():
         torch.backends.mkldnn.enabled = False  # type: ignore[assignment]
         warn("oneDNN cannot run an LSTM in bfloat16 on this CPU, so it is turned off: --amp may slow training down")
-    return forward(*inputs, **named)
+    _watch_for_float16(model, warn)
 
 
 def _can_autocast_lstm_on_cpu() -> bool:

@@ -77,8 +77,6 @@ exact, _ = lstm(frames)
 random_state = torch.get_rng_state()
 kernels.check_recurrent_layers(lstm, print)
 assert torch.equal(torch.get_rng_state(), random_state)
-lstm(frames)
-assert torch.backends.mkldnn.enabled
 with torch.autocast("cpu", torch.bfloat16):
     rounded, _ = lstm(frames)
 rounded.sum().backward()
