@@ -77,7 +77,8 @@ def split(batch: Batch, parts: int) -> list[Batch]:
             return _mapped(field, partial(part, index))
         if _has_samples(field) and len(field):
             return field[index * size(field) : (index + 1) * size(field)]
-        if hasattr(field, "chunk") and not isinstance(field, Tensor):  # an object of the task that acts as a tensor
+        acts_as_tensor = callable(getattr(field, "chunk", None))
+        if acts_as_tensor and not isinstance(field, Tensor):
             return field.chunk(parts)[index]
         return field
 

@@ -1,4 +1,5 @@
 from collections import UserDict, namedtuple
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -62,3 +63,8 @@ def test_a_batch_needs_samples_that_can_be_counted():
     assert count_samples({"texts": ["a", "b"]}) == 2
     with pytest.raises(DataError, match="a tuple or a dictionary"):
         count_samples(object())
+
+
+def test_an_object_whose_chunk_is_not_a_method_goes_to_every_part():
+    config = SimpleNamespace(chunk=16)
+    assert [part[1] for part in split((torch.ones(4), config), 2)] == [config, config]
