@@ -181,7 +181,7 @@ class FixedCoordinator(Coordinator):
             saved = self._read_mean(manifest)
             saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
-            self.resume_remark = f", from the mean of {manifest.models} learners"
+            self.resume_remark = f", from the mean model of {counted(manifest.learners, 'rank')}"
         state.load_state_dict(upgrade.run_state(saved))
         self._load_algorithm(saved["algorithm"], manifest)
         state.step = manifest.step
@@ -197,8 +197,9 @@ class FixedCoordinator(Coordinator):
             states = saved["algorithm"]["optimizer"]["state"].values()
             moments = [state["exp_avg"] for state in states if "exp_avg" in state]
             checksums = self.learners.without_timeout().gather(checksum(moments))
-            if any(checksums[rank] != checksums[ranks[0]] for ranks in ranks_by_learner for rank in ranks):
-                return None
+            for ranks in ranks_by_learner:
+                if len({checksums[rank] for rank in ranks}) > 1:
+                    return None
         return saved
 
     def _read_mean(self, manifest: checkpoint.Manifest) -> dict[str, Any]:

@@ -76,11 +76,6 @@ class Manifest:
             raise ValueError(f"{MANIFEST} does not name the files of {manifest.learners} ranks")
         return manifest
 
-    @property
-    def models(self) -> int:
-        """The number of models that its mean is taken over."""
-        return len(self.sharded_over) if self.sharded_over else self.learners
-
     def fits(self, members: list[list[int]]) -> bool:
         """Return whether each rank of a job can resume from its own state. `members` are the ranks of each learner."""
         if self.sharded_over:

@@ -419,7 +419,7 @@ def test_another_number_of_learners_goes_on_from_the_mean(mpirun, tmp_path):
     refused = mpirun(1, TRAIN, "--max-steps", 9, "--output", tmp_path, "--resume", status=2)
     assert "saved by 3 ranks, but this job has 1: --resume-average" in refused.stderr
     alone = mpirun(1, TRAIN, "--max-steps", 9, "--output", tmp_path, "--resume", "--resume-average")
-    assert "resuming after step 8, from the mean of 3 learners" in alone.stdout + alone.stderr
+    assert "resuming after step 8, from the mean model of 3 ranks" in alone.stdout + alone.stderr
 
     sys.path.insert(0, str(REPOSITORY))
     from benchmarks.cv.mnist_task import MnistTask
