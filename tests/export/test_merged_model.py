@@ -8,8 +8,9 @@ from unittest import mock
 import pytest
 import torch
 from conftest import slow
-from nlp.test_pretrained import chat_task, exported, labelled, save_encoder, save_language_model, task_of, transformers
+from support.dialogues import transformers
 from support.inference_commands import refusal, train
+from support.pretrained import chat_task, exported, labelled, save_encoder, save_language_model, task_of
 from support.whisper import save_whisper, whisper_task, write_corpus
 
 from horovod_dpsgd import export

@@ -6,9 +6,8 @@ import sys
 
 import pytest
 from conftest import REPOSITORY, environment, find_program
+from support.dialogues import write
 from support.hub import weights_or_skip
-
-from nlp.loading.test_dialogues import write
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cache")]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

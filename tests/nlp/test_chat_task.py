@@ -3,7 +3,8 @@
 import pytest
 import torch
 from conftest import HUNG, REPOSITORY, error_line, run
-from support.sample_text import recipe
+from support.chats import COUNTING, TEMPLATE, TURNS, chat_task, small_model
+from support.dialogues import save_tokenizer, transformers, write
 
 from benchmarks.nlp import chat_task as chat_module
 from benchmarks.nlp import models
@@ -12,11 +13,8 @@ from benchmarks.nlp.loading.chat_template import Conversation
 from benchmarks.nlp.loading.messages import exchange
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training.task import split
-from nlp.loading.test_dialogues import save_tokenizer, transformers, write
 
 pytestmark = pytest.mark.usefixtures("cache")
-TURNS = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}</s> {% endfor %}"
-TEMPLATE = TURNS + "{{ 'a:' if add_generation_prompt }}"
 THINKS_LAST = TEMPLATE.replace(":{{", ":{{ 'hm ' if loop.last and m.role == 'assistant' }}{{")
 NUMBERED = (
     "{% for m in messages %}{{ loop.index }}:{{ m.content }}</s>{% endfor %}"
@@ -25,13 +23,6 @@ NUMBERED = (
 FIRST, SECOND = exchange("a", "a"), exchange("b", "c")
 BOTH, LAST = "u:a</s> a:[[a</s>]] u:b</s> a:[[c</s>]] ", "u:a</s> a:a</s> u:b</s> a:[[c</s>]] "
 CALL = {"role": "assistant", "tool_calls": [{"function": {"name": "a", "arguments": {}}}]}
-COUNTING = [{"prompt": str(number), "completion": "x" * number} for number in range(1, 21)]
-
-
-def chat_task(folder, records, template=TEMPLATE, **options):
-    save_tokenizer(folder, template)
-    options = {"vocabulary": None, "tokenizer": str(folder / "tokenizer"), "block_size": 64} | options
-    return ChatTask(recipe("chat", write(folder / "a.jsonl", records), data_options=options, batch_size=1))
 
 
 @pytest.mark.parametrize(
@@ -99,10 +90,6 @@ def test_what_is_lost_is_named_also_with_cached_tokens(tmp_path, capsys, record,
 )
 def test_bad_input_is_refused(tmp_path, answer, options, cause):
     assert cause in error_line(UserError, chat_task, tmp_path, [{"messages": [FIRST[0], answer]}], **options)
-
-
-def small_model():
-    return transformers.GPT2LMHeadModel(transformers.GPT2Config(vocab_size=258, n_embd=8, n_layer=1, n_head=1)).eval()
 
 
 @pytest.mark.parametrize("accumulate", [1, 2])

@@ -4,7 +4,10 @@ from itertools import combinations, pairwise
 
 import pytest
 import torch
+from support.chats import COUNTING, chat_task, small_model
+from support.dialogues import transformers
 from support.inference_commands import predict, train
+from support.labelled_texts import TOKENS, as_csv
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from benchmarks.nlp import grouping, models
@@ -12,8 +15,6 @@ from benchmarks.nlp.tasks import classification
 from horovod_dpsgd.pytorch.batches import count_samples, loss_divisors, split
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.evaluation import evaluate_alone
-from nlp.loading.test_labelled import TOKENS, as_csv
-from nlp.test_chat_task import COUNTING, chat_task, small_model, transformers
 
 pytestmark = pytest.mark.usefixtures("cache")
 ROWS = torch.tensor([0, 17, 1, 9, 16, 2, 3, 4])

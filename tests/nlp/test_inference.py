@@ -11,7 +11,10 @@ import tokenizers
 import torch
 from conftest import error_line
 from support import sample_text
+from support.chats import TEMPLATE, small_model
+from support.dialogues import save_tokenizer, transformers, write
 from support.inference_commands import evaluate, predict, refusal, train
+from support.sample_text import TOKENS
 
 from benchmarks.nlp.inference.spelling import Spelling
 from benchmarks.nlp.loading.messages import exchange
@@ -21,9 +24,6 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.storage.run_folder import read_result
-from nlp.loading.test_dialogues import save_tokenizer, transformers, write
-from nlp.test_chat_task import TEMPLATE, small_model
-from nlp.test_passage_task import TOKENS
 
 pytestmark = pytest.mark.usefixtures("cache")
 VERSE = "one two\nthree föur\n"

@@ -5,7 +5,9 @@ import re
 import pytest
 import torch
 from conftest import error_line
+from support.dialogues import transformers
 from support.inference_commands import train
+from support.pretrained import TEMPLATE, chat_task, save_language_model, save_tokenizer
 
 from benchmarks.nlp import models
 from benchmarks.nlp.chat_task import ChatTask
@@ -17,7 +19,6 @@ from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.config.recipe_file import parse_settings
 from horovod_dpsgd.training.startup import initial_model
-from nlp.test_pretrained import TEMPLATE, chat_task, save_language_model, save_tokenizer, transformers
 
 peft = pytest.importorskip("peft")
 pytestmark = pytest.mark.usefixtures("cache")

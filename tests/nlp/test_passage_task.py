@@ -3,6 +3,7 @@
 import pytest
 import torch
 from conftest import error_line
+from support.sample_text import TOKENS
 
 from benchmarks.nlp.passage_task import PassageTask
 from horovod_dpsgd.errors import DataError, RecipeError
@@ -10,7 +11,6 @@ from horovod_dpsgd.training import Recipe
 
 transformers = pytest.importorskip("transformers")
 pytestmark = pytest.mark.usefixtures("cache")
-TOKENS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "ship", "whale"]
 CLS, SEP, SHIP, WHALE = 2, 3, 5, 6
 
 

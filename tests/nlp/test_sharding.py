@@ -11,9 +11,9 @@ import tokenizers
 import torch
 import transformers
 from conftest import HUNG, REPOSITORY, error_line, find_program, python_with_pytorch, run
+from support.hosts import mpirun_hosts
 from support.inference_commands import evaluate, predict
 from torch import nn
-from two_hosts.test_launchers import mpirun_hosts
 
 from benchmarks.measurements.harness import mpi
 from benchmarks.measurements.two_hosts import netns

@@ -6,6 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
+from support.markdown_tables import cells_of
 
 from benchmarks.paper import launch, mnist, points
 from benchmarks.paper.catalogue import EXPERIMENTS
@@ -14,7 +15,6 @@ from benchmarks.paper.points import Points
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report.runs import NEEDED, Run
 from horovod_dpsgd.training.config.command_recipe import recipe_of
-from paper.test_paper import cells_of
 
 RUNS = [mnist.BY_SSGD.job(0), mnist.BY_DPSGD.job(0)]
 CONTOUR = of_landscape("mnist", "contour", 0, tuple(RUNS), 2)

@@ -15,6 +15,7 @@ import numpy as np
 import pytest
 import torch
 from conftest import REPOSITORY, python_with_pytorch
+from support.markdown_tables import cells_of
 
 from benchmarks import landscape, model_costs, reproduce
 from benchmarks.asr import speech_task
@@ -162,10 +163,6 @@ def write_run(folder, cell, seed, error, diverged=False):
     lines = [{"step": step, "heldout_error_percent": 90 - step, "heldout_loss": 2 - step / 20} for step in (10, 20)]
     (folder / "metrics.jsonl").write_text("".join(json.dumps(line) + "\n" for line in lines))
     return runs.load(folder)
-
-
-def cells_of(line):
-    return [cell.strip() for cell in line.strip("| ").split("|")]
 
 
 @pytest.fixture

@@ -3,11 +3,11 @@
 import random
 
 import torch
+from support.epochs import Learner
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.script.state.registered import DataState
-from script.test_epochs import Learner
 
 
 class Stateful:

@@ -13,6 +13,7 @@ from horovod_dpsgd.training.config.recipe import Recipe
 
 WORDS = ["the", "whale", "and", "a", "ship", "sailing", "north", "again", "é", "<unk>"]
 PARTS = {"train": 300, "valid": 60, "test": 40}
+TOKENS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "ship", "whale"]  # a vocabulary for an encoder
 
 
 def lines(part: str) -> list[str]:

@@ -8,7 +8,7 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from training.storage.test_checkpoint import save_steps
+from support.checkpoints import save_steps
 
 from horovod_dpsgd.integrations.elastic.saving import numbered_folders
 from horovod_dpsgd.system.checkpoint_files import write_state

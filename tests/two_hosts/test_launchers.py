@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from conftest import HUNG, REPOSITORY
+from support.hosts import mpirun_hosts
 
 from benchmarks.measurements.harness.mpi import is_mpich
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
@@ -23,11 +24,6 @@ pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=
 def learners(lines: str) -> list[str]:
     """The learners' lines in order of rank, without the launcher's label in front."""
     return sorted(line[line.index("learner") :] for line in lines.splitlines() if "learner " in line)
-
-
-def mpirun_hosts(each: int = 2) -> list[str]:
-    """The options for so many learners on each host. Only they differ between Open MPI and MPICH."""
-    return ["-ppn", str(each), "-hosts", "host1,host2"] if is_mpich() else ["-H", f"host1:{each},host2:{each}"]
 
 
 def test_plain_mpirun_finds_the_python_of_this_environment_on_both_hosts():

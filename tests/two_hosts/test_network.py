@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from conftest import HUNG, mpi_library, slow
+from support.hosts import mpirun_hosts
 
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
-from two_hosts.test_launchers import mpirun_hosts
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 open_mpi = pytest.mark.skipif("HYDRA" in mpi_library(), reason=f"{mpi_library()}: the settings are Open MPI's")

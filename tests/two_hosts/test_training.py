@@ -7,9 +7,9 @@ import sys
 
 import pytest
 from conftest import HUNG, REPOSITORY, find_program, mpi_library
+from support.hosts import mpirun_hosts
 
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
-from two_hosts.test_launchers import mpirun_hosts
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
 TRAIN = str(REPOSITORY / "benchmarks/cv/train.py")

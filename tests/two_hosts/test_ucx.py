@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 from conftest import HUNG, REPOSITORY, mpi_library, run, slow
+from support.hosts import mpirun_hosts
 
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
-from two_hosts.test_launchers import mpirun_hosts
 
 pytestmark = [
     pytest.mark.mpi,

@@ -1,7 +1,5 @@
 """The same images give the same samples in every layout. Each image has its number as its gray level."""
 
-import io
-import json
 import os
 import pickle
 import random
@@ -9,10 +7,9 @@ from itertools import product
 from pathlib import Path
 
 import numpy as np
-import pyarrow.parquet
 import pytest
 from conftest import REPOSITORY, error_line
-from PIL import Image
+from support.image_layouts import CLASSES, SAMPLES, append, png, write, write_parquet
 
 from benchmarks.common.loading import manifests, splits, tables
 from benchmarks.cv import image_task
@@ -22,45 +19,11 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training import Recipe
 
 pytestmark = pytest.mark.usefixtures("cache")
-CLASSES = ("car", "train")  # a class may have the name of a split
-SAMPLES = [{"n": n, "id": f"{n:03}", "label": CLASSES[n % 2], "split": "train" if n < 30 else "val"} for n in range(40)]
 
 
 @pytest.fixture
 def data(tmp_path) -> Path:
     return tmp_path / "data"
-
-
-def png(level: int, size: int = 4) -> bytes:
-    Image.new("L", (size, size), level).save(buffer := io.BytesIO(), "PNG")
-    return buffer.getvalue()
-
-
-def append(path: Path, content: bytes) -> None:
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("ab") as file:
-        file.write(content)
-
-
-def write(root: Path, image: str, table: str = "", header: str = "", row: str = "") -> Path:
-    """Write the samples in reverse order. The arguments are templates for the keys of a sample."""
-    for sample in reversed(SAMPLES):
-        keys = sample | {"Split": sample["split"].title(), "part": sample["n"] % 3, "own": f"{sample['n'] % 30:02}"}
-        append(root / image.format(**keys), png(sample["n"]))
-        if table:
-            path = root / table.format(**keys)
-            append(path, (("" if path.exists() else f"{header}\r\n") + row.format(**keys) + "\r\n").encode())
-    return root
-
-
-def write_parquet(path: Path, samples, names=CLASSES, labelled: bool = True) -> None:
-    rows = [
-        {"img": {"bytes": png(s["n"]), "path": f"{s['id']}.png"}, "label": names.index(s["label"]) if labelled else -1}
-        for s in samples
-    ]
-    schema = {"huggingface": json.dumps({"info": {"features": {"label": {"names": names}}}})}
-    path.parent.mkdir(parents=True, exist_ok=True)
-    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows, metadata=schema), path)
 
 
 def contents(part) -> list[tuple[str, int]]:

@@ -5,11 +5,11 @@ import shutil
 import pytest
 import torch
 from conftest import error_line
+from support.image_layouts import CLASSES, SAMPLES, append, png, write, write_parquet
 from support.inference_commands import evaluate, predict, refusal, train
 
 from benchmarks.cv.image_task import ImageTask
 from benchmarks.cv.loading import layouts
-from cv.loading.test_layouts import CLASSES, SAMPLES, append, png, write, write_parquet
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import initial_model

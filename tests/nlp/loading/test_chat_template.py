@@ -3,11 +3,11 @@
 import random
 
 import pytest
+from support.dialogues import save_tokenizer, write
 
 from benchmarks.nlp.loading.chat_template import Conversation
 from benchmarks.nlp.loading.dialogues import Dialogues
 from benchmarks.nlp.loading.messages import exchange
-from nlp.loading.test_dialogues import save_tokenizer, write
 
 PLAIN = "{% for m in messages %}{{ m.role }}:{{ m.content }}</s> {% endfor %}"
 PLAIN += "{{ 'assistant:' if add_generation_prompt }}"

@@ -1,11 +1,11 @@
 """A lone file, a named column, conversations and prompts give the tokens that transformers would give."""
 
 import configparser
-import csv
 import json
 
 import pytest
 from conftest import REPOSITORY, error_line
+from support.dialogues import TEMPLATE, save_tokenizer, write
 from support.sample_text import lines_in, task
 
 from benchmarks.common.loading import tables
@@ -14,9 +14,7 @@ from benchmarks.nlp.loading.texts import Text
 from benchmarks.nlp.loading.tokenizing import ExistingTokenizer
 from horovod_dpsgd.errors import DataError
 
-transformers, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
 pytestmark = pytest.mark.usefixtures("cache")
-TEMPLATE = "{{ bos_token }}{% for m in messages %}[{{ m.role }}] \n{{ m.content }}{{ eos_token }}{% endfor %}"
 QUESTION, ANSWER = "Add: \n\n1, 2", "3"
 CHAT = [{"role": "user", "content": QUESTION}, {"role": "assistant", "content": ANSWER}]
 RECORDS = {
@@ -30,32 +28,6 @@ RECORDS = {
     "prompt": {"prompt": QUESTION, "completion": f"{ANSWER}</s>"},
     "prompt as messages": {"prompt": CHAT[:1], "completion": CHAT[1:]},
 }
-
-
-def save_tokenizer(folder, template=TEMPLATE):
-    """Save a tokenizer of bytes that puts <s> before every text, as Llama's does."""
-    letters = ["<s>", "</s>", *sorted(tokenizers.pre_tokenizers.ByteLevel.alphabet())]
-    inner = tokenizers.Tokenizer(tokenizers.models.BPE({letter: n for n, letter in enumerate(letters)}, []))
-    inner.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    inner.decoder = tokenizers.decoders.ByteLevel()
-    inner.post_processor = tokenizers.processors.TemplateProcessing("<s> $A", special_tokens=[("<s>", 0)])
-    tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=inner, bos_token="<s>", eos_token="</s>")
-    tokenizer.chat_template = template
-    tokenizer.save_pretrained(folder / "tokenizer")
-    return tokenizer
-
-
-def write(path, records):
-    if path.suffix == ".parquet":
-        pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
-        parquet.write_table(pyarrow.Table.from_pylist(records), path)
-    elif path.suffix == ".csv":
-        rows = [[json.dumps(cell) if isinstance(cell, list) else cell for cell in row.values()] for row in records]
-        with path.open("w", newline="") as file:
-            csv.writer(file).writerows([records[0], *rows])
-    else:
-        path.write_text("\n".join(map(json.dumps, [records] if path.suffix == ".json" else records)))
-    return path
 
 
 def tokens(path, column=None):

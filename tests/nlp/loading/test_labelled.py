@@ -1,13 +1,12 @@
 """Labelled texts: every format gives the same samples, and the exported classifier gives the trained one's logits."""
 
-import csv
-import io
 import json
 
 import pytest
 import torch
 from conftest import error_line
 from support.inference_commands import evaluate, train
+from support.labelled_texts import ROWS, TOKENS, as_csv
 
 from benchmarks.nlp.loading import labelled
 from benchmarks.nlp.tasks import classification
@@ -19,13 +18,6 @@ from horovod_dpsgd.training.storage import model_folder
 from horovod_dpsgd.training.storage.run_folder import RECORDS
 
 transformers = pytest.importorskip("transformers")
-ROWS = [('calm, "flat"; sea', "2"), ("calm\ncalm", "2"), ("gale", "10"), ("gale gale gale", "10"), ("sea gale", "10")]
-TOKENS = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "[MASK]", "calm", "gale", "sea"]
-
-
-def as_csv(rows=ROWS, header=("text", "label"), **dialect):
-    csv.writer(file := io.StringIO(), **dialect).writerows([header, *rows])
-    return file.getvalue()
 
 
 def load(folder, files, columns=("text", "label"), group=None, **options):

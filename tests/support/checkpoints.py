@@ -1,0 +1,43 @@
+"""Write small checkpoints without starting a job."""
+
+from pathlib import Path
+
+import torch
+
+from horovod_dpsgd.training.storage import checkpoint
+
+
+class OneLearner:
+    """`Learners` of a job with one learner."""
+
+    rank, size = 0, 1
+
+    def without_timeout(self):
+        return self
+
+    def barrier(self, what: str = "") -> None: ...
+
+    def sum(self, tensor):
+        return tensor.clone()
+
+    def broadcast_(self, tensor) -> None: ...
+
+    def gather(self, thing, what: str = ""):
+        return [thing]
+
+    def broadcast(self, thing, root=0):
+        return thing
+
+    def all_or_none(self, work, what: str):
+        return work()
+
+
+def state(number: float) -> dict:
+    return {"algorithm": {"model": {"w": torch.full((3,), number)}, "optimizer": {"state": {}}}, "seconds": 1.0}
+
+
+def save_steps(folder: Path, *steps: int, keep: int = 0) -> list[str]:
+    """Saves a checkpoint of each step. Returns the names of all checkpoints in the folder."""
+    for step in steps:
+        checkpoint.save(folder, step, state(step), OneLearner(), keep)
+    return sorted(path.name for path in folder.iterdir())
