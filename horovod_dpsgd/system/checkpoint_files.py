@@ -31,7 +31,8 @@ def write_state(path: Path, state: Any, must_load: bool = False) -> None:
     except (OSError, RuntimeError, pickle.PickleError) as error:
         cause = error.__context__ if isinstance(error.__context__, OSError) else error  # torch hides the file's error
         free = f" ({shutil.disk_usage(path.parent).free / 1e6:.0f} MB free there)" if path.parent.is_dir() else ""
-        raise CheckpointError(f"cannot write {path}{free}: {cause}") from error
+        reason = getattr(cause, "strerror", None) or cause  # without the name of the temporary file
+        raise CheckpointError(f"cannot write {path}{free}: {reason}") from error
 
 
 def peek(path: Path) -> Any:
