@@ -2,7 +2,7 @@
 
 from horovod_dpsgd.errors import DataError
 
-FORMAT = 17
+FORMAT = 18
 
 
 def check_known(found: object, origin: str) -> int:

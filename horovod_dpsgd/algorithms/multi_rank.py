@@ -61,6 +61,7 @@ class Replicated(Replica):
 
         fixed = learners.fixed_group
         self._is_elastic = fixed is not learners  # DDP's group is then the learner, and no rank calls `join()`
+        self.may_load_unequal_weights = self._is_elastic  # stochastic rounding can leave them so at a handover
         device = parameters_of(optimizer)[0].device
         key = (fixed.group, distributed.group.WORLD, self.size, device)
         if key not in _gradients:
@@ -187,8 +188,8 @@ class Replicated(Replica):
         self.gradients.remove(self.optimizer)
 
     def check_loaded_weights(self) -> None:
-        if self._is_elastic:
-            return  # stochastic rounding can leave the ranks' weights unequal at a handover
+        if self.may_load_unequal_weights:
+            return
         own = (self.counterparts.rank, checksum(self._parameters.parameters))
         distinct = set(self.learners.gather(own))  # one for each learner, if its ranks agree
         if len(distinct) > self.counterparts.size:

@@ -37,6 +37,7 @@ class Replica:
         rank: This rank's index among the learner's ranks that exchange together.
         size: The number of those ranks.
         is_sharded_by_rows: Whether each shard is known to be consecutive rows. A script may cut tensors in any way.
+        may_load_unequal_weights: Whether `check_loaded_weights` accepts a learner whose ranks differ.
         state_key: The entry of a state dict for the state of this rank's exchange, if that fits no other rank.
         topology_suffix: What results and saved states add to the name of the topology.
     """
@@ -45,6 +46,7 @@ class Replica:
     size = 1
     is_sharded = False
     is_sharded_by_rows = False
+    may_load_unequal_weights = False
     state_key: str | None = None
     topology_suffix = ""
 

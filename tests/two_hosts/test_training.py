@@ -80,6 +80,13 @@ def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded
     assert parts["heldout"] == whole["heldout"]
     assert parts["consensus_distance"] == whole["consensus_distance"] > 0
 
+    manifest = tmp_path / "parts/checkpoints/step-00000012/manifest.json"
+    saved = json.loads(manifest.read_text())
+    assert saved["members"] == [[0, 1], [2, 3]]
+    manifest.write_text(json.dumps(saved | {"members": [[0, 2], [1, 3]]}))  # as with --map-by node
+    output, _ = train("parts", 13, "--resume")
+    assert "resuming after step 12, from the mean" in output
+
     _, shrunk = train("parts", 14, "--resume", "--resume-average", each=1)
     assert (shrunk["learners"], shrunk["ranks_per_learner"], shrunk["steps"]) == (2, 1, 14)
 

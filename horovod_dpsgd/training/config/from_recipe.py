@@ -53,21 +53,13 @@ def members(recipe: Recipe, node_of: Sequence[int]) -> list[list[int]]:
         raise RecipeError(str(error)) from error
 
 
-class _HostLearner(Replicated):
-    """A learner that `topology: auto` has formed."""
-
-    def check_loaded_weights(self) -> None:
-        """Accept unequal weights, as `nn.Embedding(max_norm=...)` leaves them. The coordinator checks the placement."""
-
-
 def make_algorithm(recipe: Recipe, samples: int, model: torch.nn.Module, learners: Learners) -> algorithms.Algorithm:
     """Return the algorithm, with its optimizer. Collective."""
     ranks = members(recipe, learners.node_of)
     settings = make_settings(recipe, samples, len(ranks), learners.node_of)
     arguments = make_optimizer(recipe, model), model, learners, settings
     if len(ranks[0]) > 1:
-        kind = _HostLearner if "ranks_per_learner" in recipe.auto_keys else Replicated
-        return DPSGD(*arguments, kind(*arguments[:3], ranks))
+        return DPSGD(*arguments, Replicated(*arguments[:3], ranks))
     algorithm = algorithms.find(recipe.algo)(*arguments)
     if recipe.ranks_per_learner is None and topology_choice.allows_hierarchical(recipe):
         setting = "a new run with --topology auto"

@@ -14,7 +14,6 @@ from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
-from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training.config import topology_choice
@@ -154,9 +153,17 @@ class FixedCoordinator(Coordinator):
         saved = {"algorithm": self._algorithm_state(), **state.state_dict()}
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
         is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
-        folder = state.folder / "checkpoints"
-        keep = self.recipe.keep
-        checkpoint.save(folder, state.step, saved, learners, keep, self.task.known_by(), is_temporary, self._shards())
+        checkpoint.save(
+            state.folder / "checkpoints",
+            state.step,
+            saved,
+            learners,
+            keep=self.recipe.keep,
+            data=self.task.known_by(),
+            is_temporary=is_temporary,
+            members=members(self.recipe, learners.node_of),
+            write_shards=self._shard_writer(),
+        )
 
     def _algorithm_state(self) -> dict[str, Any]:
         """Return the algorithm's state for this rank's file of a checkpoint, without LoRA's frozen base."""
@@ -168,16 +175,17 @@ class FixedCoordinator(Coordinator):
         self._writes_base = False
         return saved
 
-    def _shards(self) -> checkpoint.Shards | None:
-        """Return what a checkpoint holds beside the ranks' own files."""
+    def _shard_writer(self) -> checkpoint.ShardWriter | None:
+        """Return the function that writes what a checkpoint holds beside the ranks' own files."""
         return None
 
     def _resume(self, manifest: checkpoint.Manifest) -> None:
         state = self.state
         learners = self.learners
         state.check_resume(str(manifest.folder), manifest.step, manifest.data)
-        saved = self._read_own(manifest)
-        if saved is None:
+        if manifest.fits(members(self.recipe, learners.node_of)):
+            saved = checkpoint.load(manifest, learners)
+        else:
             saved = self._read_mean(manifest)
             saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
@@ -186,22 +194,6 @@ class FixedCoordinator(Coordinator):
         self._load_algorithm(saved["algorithm"], manifest)
         state.step = manifest.step
 
-    def _read_own(self, manifest: checkpoint.Manifest) -> dict[str, Any] | None:
-        """Return the state that this rank has saved, or None if the job's ranks now form other learners."""
-        ranks_by_learner = members(self.recipe, self.learners.node_of)
-        if not manifest.fits(ranks_by_learner):
-            return None
-        saved = checkpoint.load(manifest, self.learners)
-        if "ranks_per_learner" in self.recipe.auto_keys and not self.recipe.shard_model:
-            # The manifest does not say which ranks were one learner, but only those have had the same gradients
-            states = saved["algorithm"]["optimizer"]["state"].values()
-            moments = [state["exp_avg"] for state in states if "exp_avg" in state]
-            checksums = self.learners.without_timeout().gather(checksum(moments))
-            for ranks in ranks_by_learner:
-                if len({checksums[rank] for rank in ranks}) > 1:
-                    return None
-        return saved
-
     def _read_mean(self, manifest: checkpoint.Manifest) -> dict[str, Any]:
         """Return the state to resume from if the checkpoint was saved by other ranks than the job has now."""
         return checkpoint.load_mean(manifest, self.learners)
@@ -209,6 +201,9 @@ class FixedCoordinator(Coordinator):
     def _load_algorithm(self, saved: dict[str, Any], manifest: checkpoint.Manifest) -> None:
         """Load the result of `_algorithm_state`."""
         self.learners.without_timeout().all_or_none(partial(frozen_base.restore, saved, self.state.model), "resuming")
+        if manifest.members and isinstance(self.algorithm, Decentralized):
+            # The placement is known to fit, and layers such as Embedding(max_norm=...) leave a learner's ranks unequal
+            self.algorithm.replica.may_load_unequal_weights = True
         self.algorithm.load_state_dict(saved)
 
     def write_result(self, result: dict[str, Any]) -> None:

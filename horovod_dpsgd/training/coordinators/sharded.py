@@ -151,8 +151,8 @@ class ShardedCoordinator(LockstepCoordinator):
             **self.algorithm.own_state(),
         }
 
-    def _shards(self) -> checkpoint.Shards:
-        return checkpoint.Shards(self._learner.members, self._write_shards)
+    def _shard_writer(self) -> checkpoint.ShardWriter:
+        return self._write_shards
 
     def _write_shards(self, folder: Path) -> list[Path]:
         parts = defaultdict[str, dict[str, Tensor]](dict)

@@ -92,8 +92,8 @@ def _newest_checkpoint(folder: Path, recipe: Recipe, ranks: Learners, may_averag
         return manifest
     if manifest.learners != ranks.size:
         problem = f"was saved by {manifest.learners} ranks, but this job has {ranks.size}"
-    elif not manifest.fits(members(recipe, ranks.node_of)):
-        problem = f"was sharded over the ranks {manifest.sharded_over}, but this job groups its ranks differently"
+    elif manifest.is_sharded and not manifest.fits(members(recipe, ranks.node_of)):
+        problem = f"was sharded over the ranks {manifest.members}, but this job groups its ranks differently"
     else:
         return manifest
     raise RecipeError(f"{manifest.folder} {problem}: --resume-average starts them from the mean")

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -39,6 +39,7 @@ NAME = re.compile(r"step-\d{8,}")
 SHARD_FILE = re.compile(r"shards/\w+/(\.metadata|\w+\.distcp)")
 
 Keys = tuple[Any, ...]  # the path to a value in nested dictionaries
+ShardWriter = Callable[[Path], list[Path]]
 
 
 @dataclass(frozen=True)
@@ -49,7 +50,8 @@ class Manifest:
         learners: The number of ranks that have saved it.
         files: Size in bytes and SHA-256 by file name.
         data: The data set's fingerprint.
-        sharded_over: The ranks of each learner, if they have sharded its model.
+        members: The ranks of each learner, or None if that was not recorded.
+        is_sharded: Whether the ranks of a learner have sharded its model.
     """
 
     folder: Path
@@ -58,7 +60,8 @@ class Manifest:
     files: dict[str, tuple[int, str]]
     data: dict[str, Any]
     is_temporary: bool = False
-    sharded_over: list[list[int]] | None = None
+    members: list[list[int]] | None = None
+    is_sharded: bool = False
 
     @classmethod
     def read(cls, folder: Path) -> Manifest:
@@ -68,7 +71,8 @@ class Manifest:
             files = {str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()}
             step = int(keys["step"])
             learners = int(keys["learners"])
-            manifest = cls(folder, step, learners, files, dict(keys["data"]), keys["temporary"], keys["sharded_over"])
+            data = dict(keys["data"])
+            manifest = cls(folder, step, learners, files, data, keys["temporary"], keys["members"], keys["sharded"])
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
         own_files = {name for name in files if not SHARD_FILE.fullmatch(name)}
@@ -78,9 +82,17 @@ class Manifest:
 
     def fits(self, members: list[list[int]]) -> bool:
         """Return whether each rank of a job can resume from its own state. `members` are the ranks of each learner."""
-        if self.sharded_over:
-            return self.sharded_over == members
-        return self.learners == sum(map(len, members))
+        if self.learners != sum(map(len, members)):
+            return False
+        if self.members is None:
+            return True
+        if self.is_sharded:
+            return self.members == members
+        # The ranks of a learner must have the same model. So learners may be split, but not mixed
+        earlier_group: dict[int, frozenset[int]] = {}
+        for ranks in self.members:
+            earlier_group.update(dict.fromkeys(ranks, frozenset(ranks)))
+        return all(earlier_group[ranks[0]].issuperset(ranks) for ranks in members)
 
     def damage(self, share: int = 0, shares: int = 1) -> str | None:
         """Return what is wrong with the files, or None. Checks every `shares`-th file from `share` on.
@@ -102,18 +114,6 @@ class Manifest:
         return None
 
 
-class Shards(NamedTuple):
-    """The sharded tensors of a new checkpoint.
-
-    Attributes:
-        members: The ranks of each learner.
-        write: Writes the tensors into the checkpoint's folder, and returns this rank's files. Collective.
-    """
-
-    members: list[list[int]]
-    write: Callable[[Path], list[Path]]
-
-
 def save(
     folder: Path,
     step: int,
@@ -122,7 +122,8 @@ def save(
     keep: int = 0,
     data: dict[str, float] | None = None,
     is_temporary: bool = False,
-    shards: Shards | None = None,
+    members: list[list[int]] | None = None,
+    write_shards: ShardWriter | None = None,
 ) -> Path:
     """Write all learners' `state` as the checkpoint of `step`. Collective.
 
@@ -133,6 +134,8 @@ def save(
         keep: How many checkpoints to keep (see `retention`).
         is_temporary: Whether this one is temporary (see `retention`).
         data: The fingerprint of the data set.
+        members: The ranks of each learner.
+        write_shards: Writes a sharded model into the checkpoint's folder, and returns this rank's files. Collective.
     """
     learners = learners.without_timeout()
     final = folder_of(folder, step)
@@ -147,12 +150,13 @@ def save(
     file = partial / file_name(learners.rank)
     write_state(file, state | {"random": _random_state()})
     files = [file]
-    if shards:
-        files += shards.write(partial)
+    if write_shards:
+        files += write_shards(partial)
     written = learners.gather([(str(path.relative_to(partial)), (path.stat().st_size, sha256(path))) for path in files])
     if learners.rank == 0:
         about: dict[str, Any] = {"format": FORMAT, "step": step, "learners": learners.size, "temporary": is_temporary}
-        about |= {"data": data or {}, "sharded_over": shards and shards.members, "files": dict(chain(*written))}
+        about |= {"data": data or {}, "members": members, "sharded": write_shards is not None}
+        about["files"] = dict(chain(*written))
         write_whole(partial / MANIFEST, json.dumps(about, indent=1) + "\n")
         old = _rename_for_deletion(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
         move_folder(partial, final)
@@ -232,7 +236,7 @@ def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
 
 def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:
     """Return the mean model of the checkpoint `manifest` as a state dict. Integer entries are rank 0's."""
-    if manifest.sharded_over:
+    if manifest.is_sharded:
         return _mean_of_shards(manifest)
     means, _ = _means(read(manifest, rank)["algorithm"]["model"] for rank in range(manifest.learners))
     return _nested(means)

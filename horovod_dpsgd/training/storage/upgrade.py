@@ -116,7 +116,19 @@ def _with_legacy(keys: Keys, *names: str) -> Keys:
 
 def manifest(keys: Keys, path: Path) -> Keys:
     """Upgrade the manifest of a fixed group's checkpoint."""
-    return _apply({2: _adding(data={}), 13: _adding(temporary=False), 17: _adding(sharded_over=None)}, keys, path)
+    steps = {
+        2: _adding(data={}),
+        13: _adding(temporary=False),
+        17: _adding(sharded_over=None),
+        18: _manifest_to_18,
+    }
+    return _apply(steps, keys, path)
+
+
+def _manifest_to_18(keys: Keys) -> Keys:
+    """Until then, only a sharded run recorded the ranks of its learners."""
+    members = keys["sharded_over"]
+    return keys | {"members": members, "sharded": members is not None}
 
 
 def run_state(state: Keys) -> Keys:

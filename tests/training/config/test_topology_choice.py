@@ -1,7 +1,6 @@
 """`topology: auto` in recipes: a run chooses once, a resume keeps the choice, and a new run chooses again."""
 
 import json
-from unittest.mock import MagicMock
 
 import pytest
 import torch
@@ -9,7 +8,6 @@ import yaml
 from conftest import REPOSITORY
 
 from horovod_dpsgd.training.config import command_recipe, topology_choice
-from horovod_dpsgd.training.coordinators import fixed
 
 LARGE = torch.nn.Linear(1000, 1000, device="meta")
 TWO_HOSTS = (0, 0, 1, 1)
@@ -161,12 +159,3 @@ def test_an_edited_recipe_starts_a_run_and_resumes_it(tmp_path, options, edits, 
     (tmp_path / "new").mkdir()
     (tmp_path / "new/config.yaml").write_text(new.text())
     assert choice(new) == choice(read(command)) == expected
-
-
-@pytest.mark.parametrize(("node_of", "is_own"), [(TWO_HOSTS, True), ((0, 1, 0, 1), False)])
-def test_ranks_of_different_learners_that_now_share_a_host_resume_from_the_mean(monkeypatch, node_of, is_own):
-    monkeypatch.setattr(fixed.checkpoint, "load", MagicMock())
-    coordinator = MagicMock(recipe=started("--recipe fine-tune-resnet"))
-    coordinator.learners.node_of = node_of
-    coordinator.learners.without_timeout().gather.return_value = [7, 7, 9, 9]  # the checksums of the moments
-    assert (fixed.FixedCoordinator._read_own(coordinator, MagicMock()) is not None) == is_own

@@ -5,6 +5,7 @@ import json
 import os
 import random
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -454,3 +455,45 @@ def wait_for(condition, seconds: float = HUNG) -> None:
     while not condition():
         assert time.monotonic() < end, "the condition is still not met"
         time.sleep(0.05)
+
+
+@pytest.mark.parametrize(
+    ("members", "fits_whole", "fits_sharded"),
+    [
+        ([[0, 1], [2, 3]], True, True),
+        ([[0], [1], [2], [3]], True, False),
+        ([[0, 2], [1, 3]], False, False),
+        ([[0, 3], [2, 1]], False, False),
+        ([[0, 1]], False, False),
+    ],
+)
+def test_ranks_resume_from_their_own_states_unless_learners_are_mixed(tmp_path, members, fits_whole, fits_sharded):
+    for is_sharded, expected in [(False, fits_whole), (True, fits_sharded)]:
+        saved = checkpoint.Manifest(tmp_path, 1, 4, {}, {}, members=[[0, 1], [2, 3]], is_sharded=is_sharded)
+        assert saved.fits(members) == expected
+
+
+RENORMED = """
+from torch import nn
+def Net():
+    class Renormed(nn.Embedding):
+        def forward(self, images):
+            return super().forward((1000 * images.flatten(1).sum(1)).long() % 100)
+    return Renormed(100, 10, max_norm=1)
+"""
+
+
+@pytest.mark.mpi
+def test_a_learner_whose_forward_pass_changes_the_weights_of_its_ranks_resumes_exactly(mpirun, tmp_path):
+    (tmp_path / "net.py").write_text(RENORMED)
+    options = f"--synthetic --batch-size 8 --set model={tmp_path}/net.py:Net"
+    options += " --set ranks_per_learner=2 --set local_steps=4"
+    command = [REPOSITORY / "benchmarks/cv/train.py", *options.split(), "--max-steps", 3, "--output", tmp_path / "run"]
+    result = tmp_path / "run/result.json"
+    mpirun(2, *command, "--checkpoint-every", 2)
+    whole = json.loads(result.read_text())
+    result.unlink()
+    shutil.rmtree(tmp_path / "run/checkpoints/step-00000003")
+    done = mpirun(2, *command, "--resume")
+    assert "resuming after step 2" in done.stdout + done.stderr
+    assert json.loads(result.read_text())["heldout"] == whole["heldout"]
