@@ -12,7 +12,6 @@ from support.pretrained import (
     END,
     EOS,
     SPECIAL,
-    TEMPLATE,
     TURN,
     chat_task,
     exported,
@@ -33,7 +32,6 @@ from horovod_dpsgd.training.storage.run_folder import read_result
 
 pytest.importorskip("peft")
 pytestmark = pytest.mark.usefixtures("cache")
-TEMPLATE += "{{ '<turn>assistant ' if add_generation_prompt }}"
 
 
 # ---- end tokens ----

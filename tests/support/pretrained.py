@@ -14,6 +14,7 @@ SPECIAL = ["<unk>", "<pad>", "<s>", "</s>", "<end>", "<turn>", *(f"<spare{number
 EOS, END, TURN, SPARE = 3, 4, 5, 6
 WORDS = ["user", "assistant", *"abcdefgh"]
 TEMPLATE = "{% for m in messages %}<turn>{{ m.role }} {{ m.content }}<end>{% endfor %}"
+TEMPLATE += "{{ '<turn>assistant ' if add_generation_prompt }}"
 CHATS = [{"prompt": f"{one} {other}", "completion": "a"} for one in "abcdef" for other in "abcd"]
 SIZES = {"hidden_size": 32, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
 
