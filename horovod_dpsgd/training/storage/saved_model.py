@@ -70,7 +70,8 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
         raise UserError(f"none of {', '.join(map(str, places))} holds a script's checkpoint")
     manifest = _manifest(first if _has_manifest(first) else run / "checkpoints", step)
     left_out = checkpoint.read(manifest, 0)["algorithm"].get("left_out", {})
-    origin = f"the mean model of {manifest.learners} rank(s) after step {manifest.step}"
+    whose = "the model" if manifest.learners == 1 else f"the mean model of {manifest.learners} ranks"
+    origin = f"{whose} after step {manifest.step}"
     return SavedModel(checkpoint.mean_model(manifest), left_out, manifest.step, run, origin)
 
 
