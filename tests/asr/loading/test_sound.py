@@ -186,7 +186,9 @@ def test_an_unfinished_wav_of_over_4_gb_is_not_loaded(tmp_path):
 def test_channels_are_averaged_unless_they_cancel(tmp_path, capsys, gain, heard):
     path = save(tmp_path / "a.flac", np.stack([sweep(1), gain * sweep(1)], 1))
     np.testing.assert_allclose(next(features.read_blocks(path, RATE)), heard * sweep(1), atol=1e-4)
-    assert capsys.readouterr().err.count("cancel each other") == (gain < 0)
+    warnings = capsys.readouterr().err
+    assert warnings.count("a.flac cancel each other") == (gain < -0.9)
+    assert warnings.count("a.flac nearly cancel each other") == (gain == -0.9)
 
 
 def test_unused_channels_do_not_cancel(tmp_path, capsys):

@@ -40,8 +40,9 @@ def test_a_refusal_gives_the_sizes_and_the_options_that_fit(budget):
     assert budget(True).lack_on_gpu() is None
     whole = budget(False)
     line = error_line(MachineError, whole.check_cpus, whole.lack_on_gpu())
-    for words in ("each has 40.0 GB", "over 112.0 GB", "8 ranks would need 1,568.0 GB", "at most 512.0 GB free"):
+    for words in ("each has 40.0 GB", "over 112.0 GB", "8 ranks would need 1,568.0 GB"):
         assert words in line
+    assert "a has at most 512.0 GB free" in line
     assert "shard_model=true (17.5 GB per rank)" in line
     assert "bfloat16 (14.0 GB per rank)" in line
 

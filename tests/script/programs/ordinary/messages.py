@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import copy
 import io
-import time
 from contextlib import nullcontext
-from dataclasses import replace
+from unittest import mock
 
 import pytest
 import torch
@@ -127,10 +126,11 @@ def check_an_evaluation_before_rank_0s_checkpoint_has_arrived_is_named() -> None
 
 def check_the_comparison_of_evaluated_weights_outwaits_a_long_evaluation() -> None:
     optimizer = wrap(problems.model())
-    optimizer.algorithm.learners = replace(optimizer.algorithm.learners, stall_timeout=0.1)
-    if learners.rank == 0:
-        time.sleep(0.3)
-    optimizer.close()
+    assert optimizer.algorithm.learners.stall_timeout > 0
+    check = optimizer.participant._early_evaluation
+    with mock.patch.object(check, "compare", wraps=check.compare) as compare:
+        optimizer.close()
+    assert [call.args[0].stall_timeout for call in compare.call_args_list] == [0]
 
 
 def check_the_search_for_unlike_data_leaves_a_script_its_names() -> None:
