@@ -53,7 +53,7 @@ def _was_in_package(recipe: Recipe) -> bool:
 
 
 def _stored_loading_code(recipe: Recipe) -> str:
-    """Return the text that tells how the run of the weights has built its network, or "" if there is none."""
+    """Return the code that loads the network of the resumed or `init_from` run, or "" if there is none."""
     run = recipe.stored_run
     if not run and recipe.init_from:
         run = saved_model.run_around(recipe.init_from)
@@ -172,7 +172,7 @@ class OwnNetwork:
         attempts = [(arguments, self._may_be_padded) for arguments in self._candidates]
         is_size_ambiguous = len(attempts) > 1 and not self._names_outputs
         if self._may_be_padded and is_size_ambiguous and "drop_spare_logits" not in _stored_loading_code(self._recipe):
-            # Too many logits may only mean that the function has ignored this name for their number
+            # A function with **kwargs may ignore one name for the size, so first look for an exact fit with the others
             return [(arguments, False) for arguments in self._candidates] + attempts
         return attempts
 

@@ -61,7 +61,8 @@ class Replicated(Replica):
 
         fixed = learners.fixed_group
         self._is_elastic = fixed is not learners  # DDP's group is then the learner, and no rank calls `join()`
-        self.may_load_unequal_weights = self._is_elastic  # stochastic rounding can leave them so at a handover
+        # Stochastic rounding can leave the ranks' weights unequal at a handover
+        self.may_load_unequal_weights = self._is_elastic
         device = parameters_of(optimizer)[0].device
         key = (fixed.group, distributed.group.WORLD, self.size, device)
         if key not in _gradients:

@@ -74,7 +74,7 @@ def _warn_once(message: str) -> None:
 
 
 def check_size(ranks: int) -> None:
-    """Warn if Horovod connects only some of the job's `ranks`. A script may mean that, as for a host's metrics."""
+    """Warn if Horovod connects only some of the job's `ranks`. That may be intended, as for per-host metrics."""
     hvd = _running()
     if hvd and hvd.size() < ranks and hvd.rank() == 0:
         _warn_once(

@@ -466,7 +466,7 @@ class Participant:
                 for observer in self.observers:
                     observer.finish()
             if together:
-                # For a script that only evaluates, which may take one rank any time
+                # A script that only evaluates is checked here. Another rank may still be evaluating, so wait for it
                 self._early_evaluation.compare(self.algorithm.learners.without_timeout())
                 self.algorithm.close()
                 for part in (self.uneven_inputs, self.timing, self.callers, self.skips.reports):

@@ -79,7 +79,8 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
             stored.device = overrides["device"]
         elif not torch.cuda.is_available():
             stored.device = overrides["device"] = "cpu"
-        if stored.auto_topology and (stored.auto_keys or stored.topology == Hierarchical.name):  # for a fixed group
+        # A fixed group may have made a choice that does not suit an elastic job
+        if stored.auto_topology and (stored.auto_keys or stored.topology == Hierarchical.name):
             unchosen = topology_choice.undone(dict(stored), original=dict(stored))
             overrides = unchosen | overrides
             stored = stored.model_copy(update=unchosen | {"topology": Matching.name, "auto_topology": True})

@@ -289,7 +289,8 @@ class Recipe(BaseModel):
     def may_have_several_ranks(self) -> bool:
         """Whether `ranks_per_learner` may be more than 1."""
         is_taken = "ranks_per_learner" in ALGORITHMS[self.algo].takes and self.topology != "hierarchical"
-        if self.diagnostics and "ranks_per_learner" not in self.auto_keys:  # any run of "auto" may resume with them
+        # If "auto" has grouped the ranks, a resume may still turn diagnostics on
+        if self.diagnostics and "ranks_per_learner" not in self.auto_keys:
             return False
         return is_taken and not self.mix_moments
 
