@@ -14,12 +14,14 @@ from itertools import groupby
 from typing import NamedTuple
 
 from horovod_dpsgd.job.groups import Mailbox
+from horovod_dpsgd.job.transfers import TransferWatch
 from horovod_dpsgd.job.waiting import UNEQUAL, CallError, log, wait_until
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
 LISTEN_EVERY = 1.0  # seconds between polls for messages while not waiting
 CHECK_EVERY = 0.1  # seconds between two searches for a deadlock, in a long wait
 BUSY_NOTICE_EVERY = 60.0  # seconds, at most, between two messages of a rank that is busy
+TRANSFER_CHECKS = 6  # in a stall timeout
 NAMED_SKIPS = 3  # ranks whose skips a message names
 HOW_TO_SKIP = (
     "Call optimizer.step() on every rank, for every batch. To leave out an update, precede it with "
@@ -144,7 +146,10 @@ class Whereabouts:
             thread.join()
 
     def wait_for(self, done: Callable[[], bool], describe: Callable[[], str], stall_timeout: float) -> None:
-        """Wait like `waiting.wait_until`. Messages also say which call each rank is in; only one rank warns."""
+        """Wait like `waiting.wait_until`. Messages also say which call each rank is in; only one rank warns.
+
+        The timeout counts from the last time that a waiting rank has seen data move between hosts.
+        """
         if done():  # the usual case, in every step
             if time.perf_counter() >= self._next_listening:
                 self._listen()  # or messages would pile up at a rank that never waits
@@ -152,12 +157,14 @@ class Whereabouts:
         job = self.of_job
         start = time.perf_counter()
         tell_at = start + min(TELL_AFTER, stall_timeout / 2 or TELL_AFTER)
+        watch_transfers = job._transfer_check(stall_timeout)
 
         def poll() -> bool:
             if done():
                 return True
             if self._waits_in:
                 self._listen_in_job()
+                watch_transfers()
                 if time.perf_counter() >= self._next_check:
                     self._check_order()
             elif time.perf_counter() >= tell_at:
@@ -183,6 +190,25 @@ class Whereabouts:
             if self._waits_in:
                 self._waits_in = ""
                 self._tell_record()
+
+    def _transfer_check(self, stall_timeout: float) -> Callable[[], None]:
+        """Return the function to call during one long wait. While this rank's data move, it counts as busy."""
+        watch = TransferWatch(self._mailbox.port)
+        next_check = 0.0
+
+        def check() -> None:
+            nonlocal next_check
+            now = time.perf_counter()
+            if now < next_check:
+                return
+            # Also without a timeout, since the ranks that wait for this one may have one
+            next_check = now + (stall_timeout / TRANSFER_CHECKS or BUSY_NOTICE_EVERY)
+            if len(set(self._hosts)) > 1 and watch.has_progressed():
+                self._busy_at = now
+                self._busy_notice = f"rank {self.rank} was last seen exchanging data with another host"
+                self._tell(self._busy_notice)
+
+        return check
 
     def _check_order(self) -> None:
         """Raise CallError if another rank makes its calls in another order, so that each waits for the other."""

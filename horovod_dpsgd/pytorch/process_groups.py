@@ -73,6 +73,13 @@ def default_store() -> distributed.Store:
     return private(distributed_c10d, "_get_default_store", "reach the ranks of the script's process group")()
 
 
+def port_of(store: distributed.Store) -> int | None:
+    """Return the TCP port at which a store is served, or None if it is in a file or in memory."""
+    while isinstance(store, distributed.PrefixStore):
+        store = store.underlying_store
+    return getattr(store, "port", None)
+
+
 def use_in_memory_store_for_one_rank() -> None:
     """Let a process group of one rank keep its store in memory, whatever address the script gives it.
 

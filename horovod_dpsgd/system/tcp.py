@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from horovod_dpsgd.system import network
 
@@ -20,8 +21,25 @@ SLOW_START_ADVICE = (
     "run `sysctl -w net.ipv4.tcp_slow_start_after_idle=0` on each host"
 )
 MIN_RTT = struct.Struct("148xi")  # of tcp_info in <linux/tcp.h>. Unlike the mean, it does not grow with the load
-BYTES_RECEIVED = struct.Struct("128xQ")  # of the same structure
+COUNTERS = struct.Struct("120xQQ16xII")  # of the same: bytes_acked, bytes_received, data_segs_in and data_segs_out
 DISTANT_RTT = 10_000  # microseconds
+
+
+class Flow(NamedTuple):
+    """One direction of a connection to another host."""
+
+    interface: str
+    peer: str
+    source_port: int
+    target_port: int
+    is_incoming: bool
+
+
+class Delivered(NamedTuple):
+    """What a flow has carried. Packets without data do not count."""
+
+    nbytes: int
+    packets: int
 
 
 def slows_down_when_idle(connection: socket.socket) -> bool:
@@ -40,14 +58,29 @@ def any_slows_down_when_idle(peers: Collection[str]) -> bool:
 
 def bytes_received() -> Counter[str]:
     """Return what the open connections to other hosts have received so far, by the name of their interface."""
-    interfaces = {address: name for name, address in network.addresses().items()}
     received: Counter[str] = Counter()
-    for connection, own, peer in _connections():
-        if peer != own and peer not in interfaces:
-            with suppress(OSError, struct.error):  # it is not TCP, or this kernel does not tell
-                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_RECEIVED.size)
-                received[interfaces.get(own, own)] += BYTES_RECEIVED.unpack(info)[0]
+    for flow, amount in delivered().items():
+        if flow.is_incoming:
+            received[flow.interface] += amount.nbytes
     return received
+
+
+def delivered() -> dict[Flow, Delivered]:
+    """Return what each open connection to another host has delivered so far, in either direction."""
+    interfaces = {address: name for name, address in network.addresses().items()}
+    flows = {}
+    for connection, own, peer in _connections():
+        if peer == own or peer in interfaces:
+            continue
+        with suppress(OSError, struct.error):  # it is not TCP, or this kernel does not tell
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, COUNTERS.size)
+            bytes_out, bytes_in, packets_in, packets_out = COUNTERS.unpack(info)
+            interface = interfaces.get(own, own)
+            own_port = connection.getsockname()[1]
+            peer_port = connection.getpeername()[1]
+            flows[Flow(interface, peer, peer_port, own_port, is_incoming=True)] = Delivered(bytes_in, packets_in)
+            flows[Flow(interface, peer, own_port, peer_port, is_incoming=False)] = Delivered(bytes_out, packets_out)
+    return flows
 
 
 def _connections() -> Iterator[tuple[socket.socket, str, str]]:

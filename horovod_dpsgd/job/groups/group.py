@@ -24,6 +24,7 @@ class Mailbox(ABC):
 
     is_lost = False  # whether the process that kept the messages has ended: no more arrive
     is_reliable = True  # whether every message arrives, so that a learner may wait for one
+    port: int | None = None  # of the store that keeps the messages, if there is one
 
     @abstractmethod
     def send(self, thing: Any, rank: int) -> None:

@@ -45,6 +45,7 @@ class StoreMailbox(Mailbox):
 
     def __init__(self, store: distributed.Store, rank: int, size: int) -> None:
         self._store = store
+        self.port = process_groups.port_of(store)
         self._rank = rank
         self._received = self._count = 0
         self._next_poll = 0.0
