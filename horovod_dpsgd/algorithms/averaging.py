@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.gossip.buckets import in_buckets, views_by_bucket
+from horovod_dpsgd.gossip.rounding import GOLDEN_RATIO
 from horovod_dpsgd.job import coded_mean
 from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.groups import nccl
@@ -24,6 +25,7 @@ log = logging.getLogger(__name__)
 
 LOG_SECONDS = 10.0  # between two reports of a slow mean
 AT_ONCE = 2**24  # weights, converted to float64
+SAMPLED = 2**14  # weights that estimate the consensus distance
 
 
 @contextmanager
@@ -160,3 +162,33 @@ def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:
     if is_sharded:
         squares = sum(learners.gather_local(squares))
     return learners.mean_of(squares) ** 0.5
+
+
+def estimate_consensus_distance(algorithm: Algorithm) -> float:
+    """Like `consensus_distance` in a fixed group, but a large model sends only a sample between hosts. Collective."""
+    learners = algorithm.learners
+    parameters = algorithm.parameters
+    if learners.nodes == 1 or parameters.numel <= 4 * SAMPLED:
+        return consensus_distance(algorithm)
+    sample = scaled_sample(parameters.parameters, SAMPLED)
+    squares = float(difference(sample, learners.mean(sample)).square().sum())
+    return learners.mean_of(squares) ** 0.5
+
+
+def scaled_sample(tensors: Sequence[Tensor], size: int) -> Tensor:
+    """Return about `size` elements in host memory, scaled so that their norm estimates that of all tensors.
+
+    Every call takes the same places. Half of them are divided equally, since a small tensor may have large values.
+    """
+    tensors = [t for t in tensors if t.numel()]
+    total = sum(t.numel() for t in tensors)
+    parts = []
+    for t in tensors:
+        share = (t.numel() / total + 1 / len(tensors)) / 2
+        count = min(t.numel(), math.ceil(share * size))
+        # One from each of `count` equal stretches, and not always the first: a fixed stride may stay in one column
+        stretches = torch.arange(count, dtype=torch.float64, device="cpu")
+        places = ((stretches + stretches * GOLDEN_RATIO % 1) * (t.numel() / count)).long()
+        values = t.detach().reshape(-1)[places.to(t.device)]
+        parts.append(values.cpu().double() * math.sqrt(t.numel() / count))
+    return torch.cat(parts)

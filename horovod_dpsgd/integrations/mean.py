@@ -153,5 +153,6 @@ class Mean:
                 continue
             start_from_mean(algorithm.model, algorithm.learners, algorithm.codes_means)
             of_model = set(algorithm.model.parameters())  # the optimizer may also train a loss function
-            average_([p for p in algorithm.exchanged() if p not in of_model], algorithm.learners)
+            beside_model = [p for p in algorithm.exchanged() if p not in of_model]
+            average_(beside_model, algorithm.learners, is_coded=algorithm.codes_means)
         self.optimizers.clear()

@@ -29,6 +29,7 @@ Result = TypeVar("Result")
 
 STALL_TIMEOUT = 300.0  # seconds
 SHORT_WAIT = 0.01  # seconds before `while_waiting` is first called: it would prolong the brief wait of most steps
+MIN_RELAYED_BYTES = 2**14  # a smaller broadcast is not worth the groups of `_relay`
 SAME_CALL = {"join()": "step()"}  # a learner without batches does in `join` what the others do in `step`
 
 _subgroups: dict[tuple[Group, str], Learners] = {}  # by the whole group and a name: connecting them takes time
@@ -325,8 +326,26 @@ class Learners(Placement):
         what = f"a broadcast of {_described(host)}"
         with self.inside("broadcast_()"):
             self._begin_collective(what)
-            self.wait_until(self.group.broadcast(host, root), what)
+            is_relayed = 1 < self.nodes < self.size and host.nbytes >= MIN_RELAYED_BYTES
+            stages = self._relay(root) if is_relayed else [(self.group, root)]
+            for group, sender in stages:
+                self.wait_until(group.broadcast(host, sender), what)
         tensor.detach().copy_(host)
+
+    def _relay(self, root: int) -> list[tuple[Group, int]]:
+        """Return this rank's groups, each with its root, for a broadcast that reaches each node once. Collective.
+
+        The backends' own trees ignore the nodes: between two hosts of eight ranks, they cross the link eight times.
+        """
+        node = self.on_node().group
+        nodes = self.across_nodes().group
+        between_nodes = []
+        if self.local_rank == 0:
+            nodes_in_order = list(dict.fromkeys(self.node_of))
+            between_nodes.append((nodes, nodes_in_order.index(self.node_of[root])))
+        if self.shares_memory_with(root):
+            return [(node, self.local_rank_of(root)), *between_nodes]
+        return [*between_nodes, (node, 0)]
 
 
 def describe(group: Group, stall_timeout: float = STALL_TIMEOUT) -> Learners:

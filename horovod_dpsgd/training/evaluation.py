@@ -99,15 +99,12 @@ def evaluate_alone(model: nn.Module, task: Task, advance: Advance = lambda _samp
 
 
 def own_are_averaged(algorithm: Algorithm) -> bool:
-    """Return whether every learner's own model is the averaged one, to the last bit. Collective.
+    """Return whether all learners have the same model, which is then their mean. Collective.
 
     That holds for one learner, and under SSGD without BatchNorm, whose statistics differ between learners.
     """
     tensors = [*algorithm.model.parameters(), *algorithm.model.buffers()]
-    own = checksum(tensors)  # the GPU may have no room for one more copy
-    with algorithm.averaged():
-        same = checksum(tensors) == own
-    return all(algorithm.learners.gather(same))
+    return len(set(algorithm.learners.gather(checksum(tensors)))) == 1
 
 
 def scored_batches(task: Task, batches: Iterable[Batch], device: str) -> Iterator[Batch]:

@@ -8,7 +8,7 @@ import torch
 
 from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.averaging import consensus_distance
+from horovod_dpsgd.algorithms.averaging import estimate_consensus_distance
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.config.recipe import Recipe
@@ -112,7 +112,7 @@ def measurements_of(state: RunState, algorithm: Algorithm, by_learner: list[Held
     busy = learners.mean_of(sum(measured.step_seconds) + measured.waited_seconds)
     return {
         "heldout_by_learner": by_learner and {"error_percent": [learner.error_percent for learner in by_learner]},
-        "consensus_distance": consensus_distance(algorithm),
+        "consensus_distance": estimate_consensus_distance(algorithm),
         "samples_per_second": sum(parts) * recipe.batch_size / learners.size / busy if busy else None,
         "step_seconds_median": mean(step_seconds),
         "step_seconds_by_learner": step_seconds,

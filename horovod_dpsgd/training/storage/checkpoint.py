@@ -220,18 +220,26 @@ def load(manifest: Manifest, learners: Learners) -> dict[str, Any]:
     return state
 
 
-def load_mean(manifest: Manifest, learners: Learners) -> dict[str, Any]:
+def load_mean(manifest: Manifest, learners: Learners, on_each_host: bool = False) -> dict[str, Any]:
     """Return the mean of all states in a checkpoint, for any number of learners. Collective.
 
     Weights and optimizer state are averaged. Entries that are not floating-point tensors (counters, names) are learner
-    0's. The random state is left out. Every learner reads a part of the files. Raises DataError, on all learners, if
-    `read` does on one.
+    0's. The random state is left out. Raises DataError, on all learners, if `read` does on one.
+
+    Args:
+        on_each_host: Whether each host reads the file of each learner's first rank, so that nothing is sent between
+            hosts. Otherwise every rank reads a part of the files, and all add their parts up in float64.
     """
-    ranks = range(learners.rank, manifest.learners, learners.size)
     readers = learners.without_timeout()
+    group = readers
+    ranks: Iterable[int] = range(learners.rank, manifest.learners, learners.size)
+    if on_each_host:
+        group = readers.on_node()
+        members = manifest.members or [[rank] for rank in range(manifest.learners)]
+        ranks = [first for first, *_ in members] if group.rank == 0 else []  # one reader, so that all hosts round alike
     states = ({key: part for key, part in read(manifest, rank).items() if key != "random"} for rank in ranks)
     means, counts = readers.all_or_none(partial(_means, states), "reading a checkpoint")
-    return _nested(_mean_of_means(means, counts, readers))
+    return _nested(_mean_of_means(means, counts, group))
 
 
 def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:
