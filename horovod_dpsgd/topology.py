@@ -222,6 +222,30 @@ class Exponential(Topology):
         return {rank: 0.5, other: 0.5} if other < self.size else {rank: 1.0}
 
 
+class Doubling(Topology):
+    """Fixed partners in turn, at doubling distances: learner j meets d - j mod n, for d = 1, 3, 7, 15, ...
+
+    Random pairs often average with a learner whose weights they have just received through a third. These rarely do.
+    For even n they form a Knödel graph, and if n is a power of two, log2(n) steps average exactly. For odd n one
+    learner has no partner in each step.
+
+    With `compression=N`, each share of the weights meets every distance in turn, and partners average predicted weights
+    at any N (see `gossip.codecs.modulo`).
+    """
+
+    name = "doubling"
+
+    @property
+    def period(self) -> int:
+        # With odd n, one more distance makes up for the learners that have sat out
+        return self.size.bit_length() - 1 + self.size % 2
+
+    def row(self, step: int, rank: int) -> dict[int, float]:
+        distance = 2 ** (step % self.period + 1) - 1
+        other = (distance - rank) % self.size
+        return {rank: 0.5, other: 0.5} if other != rank else {rank: 1.0}
+
+
 class Hierarchical(Topology):
     """All learners of a host average, and hosts average in random pairs, new ones each step.
 
@@ -387,13 +411,24 @@ class Present(Topology):
 
     @property
     def period(self) -> int:
+        if self._kind is Doubling:  # the codec has fitted the order of its shares to this period
+            return Doubling(self.size).period
         return self._kind(len(self.places), self.seed).period
 
     def row(self, step: int, rank: int) -> dict[int, float]:
         if rank not in self.places:
             return {rank: 1.0}
+        if self._kind is Doubling:
+            step %= self.period
         row = self._kind(len(self.places), self.seed).row(step, self.places.index(rank))
         return {self.places[k]: share for k, share in row.items()}
+
+
+def is_doubling(topology: Topology) -> bool:
+    """Return whether the partners are those of `Doubling`. The name does not tell, since a user's class may have it."""
+    graph = topology.graph
+    kind = graph._kind if isinstance(graph, Present) else type(graph)
+    return kind is Doubling
 
 
 def restrict(topology: Topology, places: Iterable[int]) -> None:
@@ -404,7 +439,7 @@ def restrict(topology: Topology, places: Iterable[int]) -> None:
 
 AUTO = "auto"  # stands for one of the TOPOLOGIES: see `algorithms.auto_topology`
 TOPOLOGIES: dict[str, type[Topology]] = {
-    topology.name: topology for topology in (Matching, Ring, RandomRing, Complete, Exponential, Hierarchical)
+    topology.name: topology for topology in (Matching, Ring, RandomRing, Complete, Exponential, Doubling, Hierarchical)
 }
 
 

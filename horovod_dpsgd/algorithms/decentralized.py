@@ -74,13 +74,21 @@ class Decentralized(Adaptable):
         if learners.rank == self.replica.rank == 0:
             horovodrun.warn_about_unused_flags()
         self.counterparts = replace(self.replica.counterparts, while_waiting=learners.while_waiting)
-        self.topology, self.topology_name = settings.topology, settings.topology.name + self.replica.topology_suffix
-        check_agreement(self.topology, self.counterparts.size, learners)
+        check_agreement(settings.topology, self.counterparts.size, learners)
         super().__init__(optimizer, model, learners, settings)
+        self.trained_alone = TrainedAlone(can_reorder=not (self.asynchronous or settings.mixing_delay))
+        self._connect(settings)
+
+    def _connect(self, settings: Settings) -> None:
+        """Make all that depends on the topology and the compression. Collective."""
+        assert settings.topology is not None
+        self.settings = settings
+        self.topology = settings.topology
+        self.topology_name = settings.topology.name + self.replica.topology_suffix
         ranks_with_copies = 1 if self.replica.is_sharded else self.replica.size
         self.rescaler = Rescaler(
             self.replica.script_optimizer,
-            model,
+            self.model,
             self._averaged_learners,
             is_enabled=bool(settings.rescale_updates),
             step=lambda: self.step,
@@ -92,7 +100,6 @@ class Decentralized(Adaptable):
             ignores_sharding=self.replica.is_sharded_by_rows,
         )
         self._sketches = self._make_sketches()
-        self.trained_alone = TrainedAlone(can_reorder=not (self.asynchronous or settings.mixing_delay))
         self._make_exchange_of_part()
 
     def _make_sketches(self) -> Sketches | None:
@@ -131,9 +138,10 @@ class Decentralized(Adaptable):
         topology = topology or self.topology
         is_bounded = self.rescaler.traits.is_like_adam
         codec = partial(ModuloCodec, self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
-        if self.asynchronous:  # its pending corrections need the memory
-            return codec
-        # One of several ranks may use as much scratch memory as a single one, and so launches fewer kernels
+        if self.asynchronous:
+            return partial(codec, is_asynchronous=True)
+        # Without pending corrections, one of several ranks may use as much scratch memory as a single one, and so
+        # launches fewer kernels
         return partial(codec, model_bytes=self.parameters.nbytes)
 
     def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:

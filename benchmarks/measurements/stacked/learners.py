@@ -132,8 +132,10 @@ class RescaledOptimizers:
             optimizer.param_groups[0]["lr"] = lr
             with rescaler.applied():
                 optimizer.step()
+        graph, turn = partners.meeting(self._topology, step)
         for rank, rescaler in enumerate(self._rescalers):
-            if rescaler.is_active and (partner := self._topology.partner(step, rank)) is not None:
+            partner = graph.partner(turn, rank)
+            if rescaler.is_active and partner is not None:
                 sketch, profiles = sent[partner]
                 if partners.is_due(self._topology, step):
                     rescaler.compare(sent[rank][0], partners.rounded(sketch))

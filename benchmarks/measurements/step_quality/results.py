@@ -8,10 +8,11 @@ from pathlib import Path
 
 from benchmarks.measurements.comparison.learner import language_task
 from benchmarks.measurements.harness.store import ResultStore
-from benchmarks.measurements.step_quality.training import COMPRESSION, RunSettings, train
+from benchmarks.measurements.step_quality.training import BETA_1, COMPRESSION, RunSettings, train
 from horovod_dpsgd.terminal.progress import say
 
 DEFAULT_WIDTH = 64
+OF_OLDER_LINES = {"width": DEFAULT_WIDTH, "compression": COMPRESSION, "beta_1": BETA_1, "pairs": "matching"}
 ROOT = Path(__file__).parents[3]
 SOURCES = (  # the code that decides a run's loss
     "benchmarks/measurements/stacked/learners.py",
@@ -31,16 +32,17 @@ class Results:
 
     Args:
         reuses_older: Whether to take such a run anyway.
+        data_options: Those that differ from the usual task's.
 
     Attributes:
         older_commits: The commits of such runs, by method.
     """
 
-    def __init__(self, text: Path, path: Path, reuses_older: bool = False) -> None:
-        self.task = language_task(text, width=64)
+    def __init__(self, text: Path, path: Path, reuses_older: bool = False, **data_options: int) -> None:
+        self.task = language_task(text, width=64, **data_options)
         self._text = text.name
         self._reuses_older = reuses_older
-        self._store = ResultStore(path, defaults={"width": DEFAULT_WIDTH, "compression": COMPRESSION})
+        self._store = ResultStore(path, defaults=OF_OLDER_LINES)
         self._inputs = {"code": code_digest(), "tokens": self.task.known_by()}
         self.older_commits: dict[str, set[str]] = {}
 

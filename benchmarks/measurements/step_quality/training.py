@@ -32,6 +32,7 @@ class RunSettings:
         width: The size of the model's hidden states.
         batch: The sequences of all learners together.
         compression: The N of the methods that use `compression=N` between pairs.
+        pairs: The topology of the methods that average in pairs.
     """
 
     method: str
@@ -45,6 +46,8 @@ class RunSettings:
     outer_lr: float | None = None
     outer_momentum: float | None = None
     compression: float = COMPRESSION
+    beta_1: float = BETA_1
+    pairs: str = topology.Matching.name
 
 
 Run = RunSettings  # its released name
@@ -64,7 +67,7 @@ def make_settings(run: RunSettings) -> Settings:
         graph = topology.Hierarchical(run.learners, run.seed, node_of)
         return Settings.of(graph, Mixing(auto_topology.COMPRESSION), clip_norm=CLIP_NORM, rescale_updates=True)
     return Settings.of(
-        topology.Matching(run.learners, run.seed),
+        topology.create(run.pairs, run.learners, run.seed),
         Mixing(compression="none" if run.method == "dpsgd" else run.compression),
         clip_norm=CLIP_NORM,
         rescale_updates=True,
@@ -82,7 +85,8 @@ def train(run: RunSettings, task: LanguageTask) -> float:
     weights = llama.initial(run.seed).repeat(n, 1)
 
     def adamw(model: nn.Module) -> torch.optim.Optimizer:
-        return torch.optim.AdamW(model.parameters(), betas=(BETA_1, run.beta_2), weight_decay=WEIGHT_DECAY, fused=True)
+        betas = run.beta_1, run.beta_2
+        return torch.optim.AdamW(model.parameters(), betas=betas, weight_decay=WEIGHT_DECAY, fused=True)
 
     learners = SimulatedLearners(weights, llama.split, adamw, settings)
     offset = -run.steps % settings.mixing.local_steps  # so that DiLoCo's last round is a whole one

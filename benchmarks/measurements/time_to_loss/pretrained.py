@@ -7,7 +7,6 @@ single rank computes the steps of SSGD. DPSGD takes the better of SSGD's two lea
 """
 
 import json
-import math
 import subprocess
 import sys
 import tempfile
@@ -17,6 +16,7 @@ from typing import NamedTuple
 
 from benchmarks.measurements.harness.mpi import mpirun
 from benchmarks.measurements.harness.store import ResultStore, Row
+from benchmarks.measurements.time_to_loss.steps import multiple_of_steps
 from horovod_dpsgd.report.table import markdown
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 
@@ -88,11 +88,6 @@ def train(run: Run, data: Path) -> Row:
         return dict(json.loads(Path(folder, "result.json").read_text())["heldout"])
 
 
-def extra_steps(loss: float, baseline: float, shorter: float) -> float:
-    """Return `STEPS` over the steps in which SSGD reaches `loss`, if its loss falls with the logarithm of its steps."""
-    return math.pow(STEPS / SHORTER_STEPS, (loss - baseline) / (shorter - baseline))
-
-
 @exit_on_user_error(PROGRAM)
 def main() -> None:
     parser = OneLineParser(PROGRAM, description=__doc__)
@@ -116,7 +111,7 @@ def main() -> None:
     for topology, compression in experiment.exchanges:
         run = replace(baseline, topology=topology, compression=compression)
         method = f"{experiment.hosts} hosts, {topology}, N = {compression}"
-        multiple = extra_steps(loss(run), loss(baseline), loss(shorter))
+        multiple = multiple_of_steps(loss(run), loss(baseline), loss(shorter), STEPS / SHORTER_STEPS)
         rows.append([method, f"{run.lr:g}", str(run.steps), f"{loss(run):.4f}", f"{multiple:.2f}"])
     print(markdown(["Method", "Learning rate", "Steps", "Held-out loss", "Steps over SSGD's"], rows))
 

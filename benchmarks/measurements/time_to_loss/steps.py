@@ -61,3 +61,13 @@ def search(guess: RunSettings, loss: Loss) -> Steps:
             return Steps(replace(run, steps=round(steps)), slope)
         run = neighbour
     raise UserError(f"no run of {guess.steps} to {run.steps} steps ends at a loss of {target}: {run}")
+
+
+def multiple_of_steps(loss: float, baseline: float, shorter: float, length_ratio: float) -> float:
+    """Return a run's steps over those in which SSGD reaches its `loss`, which falls with the logarithm of the steps.
+
+    Args:
+        baseline: SSGD's loss after as many steps.
+        shorter: Its loss after a run that is shorter by `length_ratio`.
+    """
+    return math.pow(length_ratio, (loss - baseline) / (shorter - baseline))

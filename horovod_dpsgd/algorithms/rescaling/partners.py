@@ -4,7 +4,7 @@ Sketches show which noise the learners share, and which tensors they use in the 
 
 Synchronous learners send a message before the step in which it is used, to a learner that mixes with this one in that
 step. So it is on its way before the weights that this partner waits for anyway, and the result does not depend on
-timing. In an elastic job, and between asynchronous learners, nobody waits for a message.
+timing. `meeting` has one exception. In an elastic job, and between asynchronous learners, nobody waits for a message.
 """
 
 from collections import defaultdict
@@ -17,7 +17,7 @@ from horovod_dpsgd.algorithms.rescaling import profiles
 from horovod_dpsgd.algorithms.rescaling.rescaler import REFRESH_OFFSET, Rescaler
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.topology import Topology
+from horovod_dpsgd.topology import Topology, is_doubling
 
 EARLY_STEPS = 100  # in these, sketches are compared every WINDOW steps
 LATE_SKETCH_PERIOD = 50
@@ -49,6 +49,17 @@ def are_profiles_due(topology: Topology, step: int) -> bool:
     """Return the same for profiles."""
     is_first_exchange = topology.exchange(step) is not None and (step - REFRESH_OFFSET) % WINDOW < topology.local_steps
     return is_first_exchange and profiles.have_begun(step)
+
+
+def meeting(topology: Topology, step: int) -> tuple[Topology, int]:
+    """Return the topology and the step whose partners exchange the messages of `step`.
+
+    The period of `doubling` may divide the steps between two messages. Its profiles would then stay within pairs, so
+    they take its distances in their own turn.
+    """
+    if is_doubling(topology):
+        return topology.graph, step // max(WINDOW, topology.local_steps)
+    return topology, step
 
 
 def _since_sketch(step: int) -> int:
@@ -88,7 +99,8 @@ class Sketches:
         rank = self._learners.rank
         has_sketch = is_due(self._topology, step)
         if self._sent != step and (has_sketch or (self._has_profiles and are_profiles_due(topology, step))):
-            receivers = [k for k in topology.partners(step, rank) if topology.partner(step, k) == rank]
+            graph, turn = meeting(topology, step)
+            receivers = [k for k in graph.partners(turn, rank) if graph.partner(turn, k) == rank]
             self._send(step, has_sketch, receivers)
 
     def end(self, step: int) -> None:
@@ -97,7 +109,8 @@ class Sketches:
         if self._sent == step:
             self._sent = None
             rank = self._learners.rank
-            partner = self._topology.partner(step, rank)
+            graph, turn = meeting(self._topology, step)
+            partner = graph.partner(turn, rank)
             if partner is not None:
                 line = f"learner {rank} waits for the gradient sketch of learner {partner}"
                 self._learners.wait_for(lambda: self._has_arrived(step) or not self._mailbox.is_reliable, lambda: line)
@@ -181,7 +194,8 @@ class AsynchronousSketches(Sketches):
         number = updates - (updates - REFRESH_OFFSET) % WINDOW  # when the rescaler made its last sketch and profiles
         if number < REFRESH_OFFSET or number == self._sent or self._topology.exchange(step) is None:
             return
-        partner = self._topology.partner(step, self._learners.rank)
+        graph, turn = meeting(self._topology, step)
+        partner = graph.partner(turn, self._learners.rank)
         has_sketch = _since_sketch(number) == 0
         has_news = has_sketch or bool(self._rescaler.profiles.outgoing.codes)
         receivers = [partner] if has_news and partner is not None else []

@@ -14,6 +14,7 @@ that the pair had at its last exchanges, and fades out beyond that. It also fade
 separating the learners, as when weight decay shrinks a large constant.
 """
 
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -23,6 +24,9 @@ SAMPLED = 8  # r is measured on every eighth weight of a chunk
 MAX_CORRELATION = 0.95  # above it, small errors of r would change the prediction too much
 # Of the pair's distance. The next distance holds two predictions of each partner, which must not add up to more
 MAX_PREDICTION = 1 / 4
+# Learners rarely turn around within fewer steps, and their distance is then only a few updates. So the limit grows, to
+# 0.46 at two steps and 1.3 at one. At two steps, a limit of 1 already lets them drift apart on curved quadratics
+SHORT_HORIZON = 3
 
 
 class Extrapolation:
@@ -35,15 +39,31 @@ class Extrapolation:
 
     def __init__(self, horizon: float) -> None:
         self.horizon = horizon
+        self._limit = MAX_PREDICTION * max(1, SHORT_HORIZON / horizon) ** 1.5
         self.past: dict[str, Any] = {}
         self._kept: tuple[Tensor, Tensor] | None = None
 
-    def note(self, exchange: int, updates_before: int, share: Tensor) -> None:
-        """Note the weights of an exchange's share, one or two updates before they are sent."""
+    def note(self, exchange: int, updates_before: int, read: Callable[[int], Tensor]) -> None:
+        """Note the weights of an exchange's share, one or two updates before they are sent.
+
+        read(k) returns a copy of every k-th weight of the share's chunks.
+        """
         if updates_before == 2:
-            self.past["earlier"] = exchange, share[:, ::SAMPLED].clone()
+            self.past["earlier"] = exchange, read(SAMPLED)
         elif "earlier" in self.past and self.past["earlier"][0] == exchange:
-            self.past["last"] = *self.past["earlier"], share
+            self.past.pop("last", None)  # or there would be two copies for a moment
+            self.past["last"] = *self.past["earlier"], read(1)
+
+    def note_correction(self, first_row: int, correction: Tensor, alpha: float) -> None:
+        """Note that an average has added alpha x `correction` to some chunks, so that it is not taken for an update.
+
+        first_row: the place of their first one in the share of "earlier". Chunks outside that share are ignored.
+        """
+        _, earlier = self.past["earlier"]
+        start = max(first_row, 0)
+        stop = min(first_row + len(correction), len(earlier))
+        if start < stop:
+            earlier[start:stop].add_(correction[start - first_row : stop - first_row, ::SAMPLED], alpha=alpha)
 
     def keep_update(self, share: Tensor) -> None:
         """Keep the last update of `share`. Requests are extrapolated with it, even if they follow the next update."""
@@ -60,7 +80,7 @@ class Extrapolation:
         else:
             return
         size = gain * torch.linalg.vector_norm(update, dim=1, keepdim=True) / update.shape[1] ** 0.5
-        fading = (2 - size / (MAX_PREDICTION * distance)).nan_to_num_(0).clamp_(0, 1)
+        fading = (2 - size / (self._limit * distance)).nan_to_num_(0).clamp_(0, 1)
         values.addcmul_(update, gain * fading)
 
     def _measure(self, rows: slice, values: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:

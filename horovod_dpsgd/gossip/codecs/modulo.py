@@ -25,17 +25,19 @@ import logging
 import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.gossip.codecs import share_order
 from horovod_dpsgd.gossip.codecs.chunks import Chunks
 from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES, Codec, Messages
 from horovod_dpsgd.gossip.codecs.extrapolation import Extrapolation, copy_past
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.pytorch.devices import Readback
-from horovod_dpsgd.topology import Topology
+from horovod_dpsgd.topology import Topology, is_doubling
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +47,7 @@ MIN_LENGTH = 64
 MAX_LENGTH = 1024
 MAX_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
-MIN_SHARES = 3  # to extrapolate. Larger shares are averaged so often that it gains nothing, and cost more memory
+MIN_SHARES = 3  # to extrapolate, which takes a copy of a share. The topology `doubling` pays for that with fewer too
 LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
@@ -80,6 +82,7 @@ class ModuloCodec(Codec):
     device: of the weights that the methods get, if it is not that of the parameters.
     has_bounded_updates: whether the optimizer normalizes its updates, as Adam does. Only then are weights extrapolated.
     model_bytes: see `Chunks`.
+    is_asynchronous: whether pairs average at their own pace. `doubling` is then treated like any other topology.
     chunks: reads and changes the weights. The codec never touches them in another way.
 
     Messages may also be in host memory. The device then holds only one batch of their chunks at a time.
@@ -97,6 +100,7 @@ class ModuloCodec(Codec):
         *,
         has_bounded_updates: bool = False,
         model_bytes: int = 0,
+        is_asynchronous: bool = False,
     ) -> None:
         graph = topology.graph
         device = device or parameters.device
@@ -110,8 +114,9 @@ class ModuloCodec(Codec):
         self._resize(int(budget // (length // 2 + CHUNK_HEADER)))
         self._full_count = self._count
         self._position: int | None = None  # the first chunk of a share that does not move on
-        # Otherwise a chunk could always go to the same partner of a periodic topology
-        self._exchanges_per_share = graph.period
+        self._is_interleaved = is_doubling(graph) and not is_asynchronous
+        order = share_order.interleaved if self._is_interleaved else share_order.by_period
+        self._first_chunk = partial(order, len(self.chunks), self._count, graph.period)
         # From a hash, since random generators may give other numbers on a host with another version of their library
         digest = bytearray(hashlib.shake_128(b"signs").digest(SIGN_PATTERNS * length))
         bits = torch.frombuffer(digest, dtype=torch.uint8).view(SIGN_PATTERNS, length) % 2
@@ -119,7 +124,8 @@ class ModuloCodec(Codec):
         self._signs = (bits.float() * 2 - 1).to(device)
         self._scales = torch.full((len(self.chunks), 1), FIRST_SCALE, dtype=torch.uint8, device="cpu").to(device)
         shares = len(self.chunks) / self._count
-        self.observed_updates = 2 if has_bounded_updates and shares >= MIN_SHARES else 0
+        extrapolates = has_bounded_updates and (shares >= MIN_SHARES or self._is_interleaved)
+        self.observed_updates = 2 if extrapolates else 0
         self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
         self._of_parts: dict[tuple[int | None, int], Extrapolation] = {}  # by their first chunk and their size
         self._runaway = RunawayCheck(interval=max(8, math.ceil(shares)))
@@ -142,7 +148,7 @@ class ModuloCodec(Codec):
         return part
 
     def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
-        self._extrapolation.note(exchange, updates_before, self._read(exchange, weights))
+        self._extrapolation.note(exchange, updates_before, partial(self._read, exchange, weights))
 
     @contextmanager
     def observing(self, parts: Sequence[ModuloCodec], weights: list[Tensor]) -> Iterator[None]:
@@ -156,9 +162,12 @@ class ModuloCodec(Codec):
         yield
         parts[1]._extrapolation.keep_update(parts[1]._read(0, weights))
 
-    def _read(self, exchange: int, weights: list[Tensor]) -> Tensor:
-        runs = [run for batch, _ in self._share(exchange) for run in self._runs(batch)]
-        return torch.cat([self.chunks.read(weights, run) for run in runs])
+    def _read(self, exchange: int, weights: list[Tensor], every: int = 1) -> Tensor:
+        """Return a copy of every so many weights of each chunk of an exchange."""
+        share = torch.empty(self._count, self.chunks.length // every, dtype=torch.float32, device=weights[0].device)
+        for batch, rows in self._share(exchange):
+            torch.cat([self.chunks.read(weights, run)[:, ::every] for run in self._runs(batch)], out=share[rows])
+        return share
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         for batch, rows in self._share(exchange):
@@ -195,9 +204,19 @@ class ModuloCodec(Codec):
                 difference.masked_fill_(_unpacked(zeros).view(torch.bool), 0)
                 for run, of_run in zip(runs, difference.split(sizes), strict=True):
                     self.chunks.add(weights, run, of_run, share)
+                    self._note_correction(run, of_run, share)
                 scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
             torch._foreach_copy_([self._scales[run] for run in runs], torch.stack(scales).amax(0).split(sizes))
         self._runaway.note(self._scales, sent.probes)
+
+    def _note_correction(self, run: slice, correction: Tensor, alpha: float) -> None:
+        """Tell the extrapolation of a correction. Its chunks may be sent again at once, as all are at N = 7."""
+        if not self._is_interleaved or "earlier" not in self._extrapolation.past:
+            return
+        upcoming, _ = self._extrapolation.past["earlier"]
+        row = (run.start - self._first_chunk(upcoming)) % len(self.chunks)
+        for first_row in (row, row - len(self.chunks)):  # that share may also begin inside the run
+            self._extrapolation.note_correction(first_row, correction, alpha)
 
     def sample(self, message: Tensor) -> Tensor:
         return message[: 4 * self._count].view(torch.float32)  # the probes
@@ -218,7 +237,7 @@ class ModuloCodec(Codec):
         past the last chunk, with the first ones. A share whose size varies is cut into powers of two. These are
         small, because PyTorch also keeps the temporary memory of each size.
         """
-        first = exchange // self._exchanges_per_share * self._count if self._position is None else self._position
+        first = self._first_chunk(exchange) if self._position is None else self._position
         is_large_part = self._position is not None and self.fraction > LARGE_PART
         row = 0
         while row < self._count:

@@ -1,0 +1,65 @@
+"""Count the steps that several hosts need for the loss of SSGD, with random partners and with `doubling`.
+
+    python -m benchmarks.measurements.time_to_loss.many_hosts NOVELS --output many-hosts.jsonl
+
+Each host is one simulated learner, with the library's codec and rescaling. The Llama has 45,000 weights, so that long
+runs are affordable. DPSGD takes SSGD's learning rate.
+"""
+
+import itertools
+from dataclasses import replace
+from pathlib import Path
+
+import torch
+
+from benchmarks.measurements.step_quality.results import Results
+from benchmarks.measurements.step_quality.training import RunSettings
+from benchmarks.measurements.time_to_loss.steps import multiple_of_steps
+from horovod_dpsgd.report.table import markdown, median_and_range
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
+from horovod_dpsgd.topology import Doubling, Matching
+
+PROGRAM = "python -m benchmarks.measurements.time_to_loss.many_hosts"
+TOKENS = {"vocabulary": 384, "block_size": 16, "heldout_blocks": 4096}
+WIDTH = 32
+BETA_2 = 0.95
+LENGTH_RATIO = 1.4  # of SSGD's two runs
+TOPOLOGIES = (Matching.name, Doubling.name)
+
+
+@exit_on_user_error(PROGRAM)
+def main() -> None:
+    parser = OneLineParser(PROGRAM, description=__doc__)
+    parser.add_argument("text", type=Path, metavar="NOVELS", help="a folder of text")
+    parser.add_argument("--output", type=Path, required=True, metavar="FILE.jsonl", help="its runs are not repeated")
+    parser.add_argument("--hosts", type=count, nargs="+", default=[8], metavar="N", help="default: 8")
+    parser.add_argument("--compression", type=count, nargs="+", default=[7, 16], metavar="N", help="default: 7 16")
+    parser.add_argument("--topology", choices=TOPOLOGIES, nargs="+", default=TOPOLOGIES, help="default: both")
+    parser.add_argument("--steps", type=count, default=1400, help="default: %(default)s")
+    parser.add_argument("--batch", type=count, default=64, help="of all hosts together (default: %(default)s)")
+    parser.add_argument("--lr", type=float, default=0.008, help="default: %(default)s")
+    parser.add_argument("--seeds", type=count, default=3, metavar="N", help="1 to N (default: %(default)s)")
+    parser.add_argument("--reuse-older", action="store_true", help="also use stored runs of older code")
+    args = parser.parse_args()
+    if any(args.batch % hosts for hosts in args.hosts):
+        parser.error("--hosts must divide --batch")
+
+    torch.set_flush_denormal(True)  # the gradients of rare tokens would slow a CPU down
+    loss = Results(args.text, args.output, args.reuse_older, **TOKENS).loss
+    seeds = range(1, args.seeds + 1)
+    baselines = [RunSettings("ddp", 1, WIDTH, args.batch, args.steps, seed, args.lr, BETA_2) for seed in seeds]
+    rows = [["SSGD", "", "", median_and_range([loss(run) for run in baselines], 3), "1"]]
+    for hosts, compression, pairs in itertools.product(args.hosts, args.compression, args.topology):
+        losses = []
+        multiples = []
+        for baseline in baselines:
+            shorter = replace(baseline, steps=round(args.steps / LENGTH_RATIO))
+            run = replace(baseline, method="compressed", learners=hosts, compression=compression, pairs=pairs)
+            losses.append(loss(run))
+            multiples.append(multiple_of_steps(loss(run), loss(baseline), loss(shorter), LENGTH_RATIO))
+        rows.append([str(hosts), str(compression), pairs, median_and_range(losses, 3), median_and_range(multiples, 2)])
+    print(markdown(["Hosts", "N", "Topology", "Held-out loss", "Steps over SSGD's"], rows))
+
+
+if __name__ == "__main__":
+    main()

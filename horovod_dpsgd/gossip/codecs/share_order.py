@@ -1,0 +1,30 @@
+"""Decide which chunks of the weights an exchange averages, so that each chunk meets all partners of a topology.
+
+Simply taking the next share in each exchange would not do. With two shares and a period of four partners, a chunk would
+meet only two of them, and the learners would form groups that never mix.
+
+Both orders return the first chunk of an exchange's share, which wraps around at the last chunk. They take the number of
+all chunks, the chunks in a share, the topology's period, and the number of the exchange.
+"""
+
+import math
+
+
+def by_period(chunks: int, share: int, period: int, exchange: int) -> int:
+    """Send the same share to all partners of a period, and then move on to the next."""
+    return exchange // period * share % chunks
+
+
+def interleaved(chunks: int, share: int, period: int, exchange: int) -> int:
+    """Send another share in each exchange, so that a chunk is averaged at nearly even intervals.
+
+    In a period the share moves on by its own length, plus some whole laps. So each partner gets consecutive shares, as
+    in `by_period`. The laps spread the partners' shares over the weights, and bring a chunk back after `interval`
+    exchanges. That has no divisor in common with the period, so the chunk meets all partners in turn.
+    """
+    shares = chunks / share
+    nearby = range(max(1, round(shares) - period), round(shares) + period)
+    allowed = [steps for steps in nearby if math.gcd(steps, period) == 1]
+    interval = min(allowed, key=lambda steps: abs(steps - shares))
+    laps = pow(-interval, -1, period)
+    return exchange * (share + laps * chunks) // period % chunks
