@@ -226,8 +226,8 @@ class Doubling(Topology):
     """Fixed partners in turn, at doubling distances: learner j meets d - j mod n, for d = 1, 3, 7, 15, ...
 
     Random pairs often average with a learner whose weights they have just received through a third. These rarely do.
-    For even n they form a Knödel graph, and if n is a power of two, log2(n) steps average exactly. For odd n one
-    learner has no partner in each step.
+    For even n they form a Knödel graph, and if n is a power of two, each period of log2(n) steps averages exactly. For
+    odd n one learner has no partner in each step.
 
     With `compression=N`, each share of the weights meets every distance in turn, and partners average predicted weights
     at any N (see `gossip.codecs.modulo`).

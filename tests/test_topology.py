@@ -151,6 +151,20 @@ def test_exponential_averages_exactly_over_a_period(n):
     np.testing.assert_allclose(exponential_period(n), np.full((n, n), 1 / n), atol=1e-15)
 
 
+@pytest.mark.parametrize("n", [4, 8, 16, 32])
+def test_doubling_averages_exactly_over_a_period(n):
+    topo = create("doubling", n)
+    assert 2**topo.period == n
+    np.testing.assert_allclose(np.linalg.multi_dot(list(map(topo.matrix, range(topo.period)))), 1 / n, atol=1e-15)
+
+
+@sizes
+def test_doubling_leaves_out_only_one_of_an_odd_number(n):
+    topo = create("doubling", n)
+    for step in STEPS:
+        assert sum(not topo.partners(step, rank) for rank in range(n)) == n % 2
+
+
 @pytest.mark.parametrize("n", [3, 5, 6, 7, 12])
 def test_exponential_reaches_everyone_where_n_is_no_power_of_two(n):
     many = np.linalg.matrix_power(exponential_period(n), 200)

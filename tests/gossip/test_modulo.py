@@ -80,7 +80,9 @@ def test_a_step_sends_its_share_of_the_bytes_and_not_much_less(ratio, name, part
     assert ratio in (2, 300) or sent > 0.8 * allowed
 
 
-@pytest.mark.parametrize(("name", "size"), [("matching", 4), ("matching", 3), ("ring", 4), ("exponential", 4)])
+@pytest.mark.parametrize(
+    ("name", "size"), [("matching", 4), ("matching", 3), ("ring", 4), ("exponential", 4), ("doubling", 4)]
+)
 @pytest.mark.parametrize("distance", [1e-4, 10])
 @pytest.mark.costly
 def test_learners_come_together_at_their_mean(name, size, distance):
@@ -138,16 +140,16 @@ class Quadratics:
         self.rate = 1e-3 * torch.stack([spread.flip(0) if kind == "unlike" else ones for kind in kinds])
         self.has_constant = torch.tensor([kind == "constant" for kind in kinds])
 
-    def variances(self, size, steps, ratio, extrapolates):
-        """Returns the learners' variance for each step and case."""
+    def variances(self, size, steps, ratio, extrapolates, name="matching", surge=()):
+        """Returns the learners' variance for each step and case. The steps of `surge` have 100 times the noise."""
         count = len(self.CASES)
-        job = Job(size, ratio, groups=range(count), shapes=[self.SIZE] * count, extrapolates=extrapolates)
+        job = Job(size, ratio, name, groups=range(count), shapes=[self.SIZE] * count, extrapolates=extrapolates)
         assert job.codecs[0].chunks.length == self.SIZE and bool(job.codecs[0].observed_updates) == extrapolates
         x, first, second = torch.zeros(3, size, count, self.SIZE)
         x[:, self.has_constant, 0] = -1e3
         job.weights, variances = [list(own) for own in x], []
         for step in range(1, steps + 1):
-            gradient = self.curvature * x / self.rate + torch.randn_like(x)
+            gradient = self.curvature * x / self.rate + torch.randn_like(x) * (100 if step in surge else 1)
             gradient[:, self.has_constant, 0] = 0
             job.exchange(1)
             first.mul_(self.momentum).add_(gradient)
@@ -171,6 +173,33 @@ def test_where_training_is_stable_it_is_with_extrapolation_and_learners_are_not_
         is_stable, factors = late < 10 * earlier, (extrapolated[steps // 2 :].mean(0) / late).sqrt()
         too_far = list(itertools.compress(Quadratics.CASES, is_stable & ~(factors < most)))
         assert is_stable.float().mean() > 0.8 and not too_far, (size, ratio)
+
+
+class AdamQuadratics(Quadratics):
+    SIZE = 1024
+    CASES = tuple(case for case in Quadratics.CASES if case[0][0] == "adam")
+
+
+@pytest.mark.parametrize(
+    ("size", "ratio"),
+    [(2, 16), slow(3, 7), slow(3, 16), slow(6, 7), slow(6, 16), slow(8, 32), slow(16, 7), slow(16, 16)],
+)
+@pytest.mark.costly
+def test_doubling_is_stable_up_to_the_limit_of_adam_and_after_a_surge(size, ratio):
+    """Without the limit on the prediction, two learners at N = 16 drift 80 times as far apart."""
+    quadratics = AdamQuadratics()
+    plain, predicted = (
+        quadratics.variances(size, 260, ratio, each, "doubling", range(200, 203)) for each in (False, True)
+    )
+    before, after = ((predicted[at].mean(0) / plain[at].mean(0)).sqrt() for at in (slice(100, 199), slice(200, None)))
+    assert before[0] < 0.9, "where the loss is flat, learners are closer"
+    assert before.max() < 1.3
+    assert after.max() < 2
+
+
+@pytest.mark.parametrize("name", ["matching", "exponential", "ring"])
+def test_other_topologies_keep_no_copy_of_a_large_share(name):
+    assert not Job(ratio=7, name=name).codecs[0].observed_updates
 
 
 def test_extrapolation_keeps_the_mean_and_ignores_a_jump():
