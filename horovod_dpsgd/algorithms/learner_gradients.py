@@ -1,7 +1,8 @@
 """Average gradients among the ranks of one learner, so that they are equal when `backward()` returns, as under DDP.
 
 Clipping and GradScaler then decide the same on all ranks. The script's DistributedDataParallel (DDP) averages them if
-there is one, overlapped with the backward pass. Whatever it leaves out is averaged when that pass ends.
+there is one, overlapped with the backward pass. Whatever it leaves out is averaged when that pass ends. The training
+loop has no DDP, and overlaps by `last_backward`.
 
 Ranks may be in different phases: one has run out of batches, or has skipped a step. So each of their collective
 operations begins with a tiny all-reduce of their `RankStatus`. Ranks that are ahead repeat it until all catch up.
@@ -19,6 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.algorithms.gradients import average_gradients, gradient_kinds
+from horovod_dpsgd.algorithms.overlap import OverlappedMean
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.job.learners import CallError, Learners
@@ -91,6 +93,7 @@ class LearnerGradients:
         self._fresh: set[int] = set()  # ids of the parameters that this backward pass has given gradients
         self._averaged: set[int] = set()  # of those whose gradients are averaged
         self._consumed: set[int] = set()  # and of those whose gradients a step has used
+        self._overlapped: OverlappedMean | None = None
         self._pass = -1
         self._loss = 0.0
         if self.group is not self.group.on_host:  # NCCL warns of a communicator that is left open
@@ -102,6 +105,7 @@ class LearnerGradients:
 
     def remove(self, optimizer: Optimizer) -> None:
         del self._models[optimizer]
+        self._overlapped = None
         for p in self._hooks.keys() - set(self._parameters()):
             self._hooks.pop(p).remove()
         self._ddp = {model: ids for model, ids in self._ddp.items() if ids & set(map(id, self._hooks))}
@@ -161,6 +165,24 @@ class LearnerGradients:
         return self._left_out.union(*map(ddp.ignored, self._models.values()))
 
     # Forward and backward passes
+
+    @contextmanager
+    def last_backward(self) -> Iterator[None]:
+        """The block is a step's last `backward()` on all ranks. NCCL averages gradients as they become ready.
+
+        CPUs would have to stop computing to add them. They average in `synchronize`, which also takes other dtypes.
+        """
+        parameters = []
+        if self.group.device.type == "cuda":
+            parameters = [p for p in self._parameters() if p.requires_grad and p.dtype == torch.float32]
+        if not parameters:
+            yield
+            return
+        if self._overlapped is None or list(map(id, self._overlapped.parameters)) != list(map(id, parameters)):
+            self._overlapped = OverlappedMean(parameters, self.group, self.wait)
+        with self._overlapped.backward_pass() as averaged:
+            yield
+        self._averaged = averaged
 
     def _are_all_in_forward(self) -> bool:
         return not self._is_paused and self.synchronize(Phase.FORWARD).phase == Phase.FORWARD

@@ -152,6 +152,9 @@ class Replicated(Replica):
     def no_sync(self) -> AbstractContextManager[None]:
         return self.gradients.paused()
 
+    def last_backward(self) -> AbstractContextManager[None]:
+        return self.gradients.last_backward()
+
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         """Return a closure that gives the learner's mean loss, so that its ranks take the same line search."""
 

@@ -86,6 +86,10 @@ class Replica:
         """Backward passes inside the block only accumulate gradients, and one rank may run them alone."""
         return nullcontext()
 
+    def last_backward(self) -> AbstractContextManager[None]:
+        """Return the context of a step's last `backward()` in the training loop, which may average the gradients."""
+        return nullcontext()
+
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         """Return a closure that gives the same loss on all ranks."""
         return closure
