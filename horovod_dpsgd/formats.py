@@ -2,7 +2,7 @@
 
 from horovod_dpsgd.errors import DataError
 
-FORMAT = 18
+FORMAT = 19
 
 
 def check_known(found: object, origin: str) -> int:

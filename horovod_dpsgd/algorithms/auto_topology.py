@@ -19,12 +19,15 @@ from statistics import fmean
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.job.placement import are_hosts_equal
 from horovod_dpsgd.mixing import Mixing, refusal
-from horovod_dpsgd.topology import Hierarchical, Matching
+from horovod_dpsgd.topology import Doubling, Hierarchical, Matching
 
 log = logging.getLogger(__name__)
 
 COMPRESSION = 4.0  # with a learner on each rank
-HOST_COMPRESSION = 16.0  # with each host as one learner
+HOST_COMPRESSION = 16.0  # with each host as one learner, on a link that has not been measured
+# Where `doubling` saves steps: see results/time-to-loss
+DOUBLING_FROM_HOSTS = 3
+DOUBLING_UP_TO_COMPRESSION = 32
 MIN_WEIGHTS = 1_000_000  # a smaller model loses more by the second wait inside a host than it gains by fewer bytes
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
 HEADER_ALLOWANCE = 1.05  # for what a transport adds to the weights
@@ -48,6 +51,12 @@ def choose(mixing: Mixing, node_of: Sequence[int], weights: int, asynchronous: b
     if suits_the_job and suits_the_options:
         return Hierarchical.name, compressed
     return Matching.name, mixing
+
+
+def between_hosts(hosts: int, mixing: Mixing) -> str:
+    """Return the name of the topology for so many hosts that are one learner each, and train with Adam."""
+    is_mild = not isinstance(mixing.compression, str) and mixing.compression <= DOUBLING_UP_TO_COMPRESSION
+    return Doubling.name if is_mild and hosts >= DOUBLING_FROM_HOSTS else Matching.name
 
 
 def suggest(algorithm: Algorithm, setting: str, host_setting: str | None = None) -> None:

@@ -19,6 +19,7 @@ from torch import nn
 from horovod_dpsgd import gossip
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.algorithms.link_fit import SlowLinkHint
 from horovod_dpsgd.algorithms.moments import MixedMoments
 from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.algorithms.replica import Replica
@@ -50,6 +51,7 @@ class DPSGD(Decentralized):
         super().__init__(optimizer, model, learners, settings, replica)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
         self.outer = OuterUpdate(settings.outer, self.parameters) if settings.outer else None
+        self._link_hint = SlowLinkHint(self.counterparts) if SlowLinkHint.can_help(self.exchange, settings) else None
 
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings
@@ -101,6 +103,8 @@ class DPSGD(Decentralized):
         self.step += 1
         self._count_step_alone()
         self.compare_gradients()
+        if self._link_hint:
+            self._link_hint.end_step(self.exchange, self.settings.compression_ratio, not self.mixes_after_update)
         if self.exchange.ahead:  # the transfer then overlaps with loading the next batch too
             self.exchange.publish()  # w_j(t+1)
 
@@ -159,6 +163,17 @@ class DPSGD(Decentralized):
             self.outer.set_parameters(self.parameters)
         return keeps_weights
 
+    def replace_exchange(self, settings: Settings) -> None:
+        """Continue with another compression and topology, as a resume with them would. Collective, between steps."""
+        state = self.own_state()
+        self.exchange.postpone()  # closing would send one more message, which may be far too large for the link
+        self._close_exchange()
+        if self._sketches:
+            self._sketches.close()
+        self._connect(settings)
+        self.exchange.restart(self.step)
+        self.load_own_state(state)
+
     # Saving and resuming
 
     def _settle_exchanges(self) -> None:
@@ -204,5 +219,7 @@ class DPSGD(Decentralized):
 
     def close(self) -> None:
         super().close()
+        if self._link_hint:
+            self._link_hint.close()
         if self.moments:
             self.moments.exchange.close()

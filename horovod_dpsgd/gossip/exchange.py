@@ -18,6 +18,7 @@ import math
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -41,6 +42,14 @@ log = logging.getLogger(__name__)
 # Relative to a tensor's largest number. A script that shifts weights and takes the shift back, as sharpness-aware
 # minimization does, changes them by so much
 ROUNDING = 16 * torch.finfo(torch.float32).eps
+
+
+class ExchangeTimes(NamedTuple):
+    """When a learner has sent its message, has begun to wait for its partners', and has got them."""
+
+    sent: timeline.Moment
+    awaited: timeline.Moment
+    arrived: timeline.Moment
 
 
 class Exchange(ABC):
@@ -86,6 +95,9 @@ class Exchange(ABC):
         self._rounding = Rounding(parameters)
         self._on_device: Tensor | None = None  # the message on the GPU, if it is published in host memory
         self._staging = Staging(parameters.device)
+        self._times: list[ExchangeTimes] = []
+        self._times_wanted = 0
+        self._sent_at: timeline.Moment | None = None  # of a message that is being timed
         self._allocate()
         self._gpu = None if parameters.device.type == "cpu" else GPUMixer(parameters, self.codec.dtype)
         self.restart(0)
@@ -131,6 +143,7 @@ class Exchange(ABC):
             self._copied_at = self.step if message is None else None
             self._own = self._copy_out(message)
             self._start()
+            self._sent_at = self._now() if len(self._times) < self._times_wanted else None
         self._published = self.step
         self._publishing_seconds = time.perf_counter() - start
 
@@ -182,7 +195,7 @@ class Exchange(ABC):
         is_due = self.is_due(self.step)
         if is_due:
             with timeline.section("waiting_for_partners"):
-                self._wait_for_others()
+                self._wait_and_time()
             if not self.keeps_weights:
                 self._mix_arrived()
             self.keeps_weights = False
@@ -192,6 +205,24 @@ class Exchange(ABC):
         self._show_weights_to_codec()
         self.exposed_seconds = self._publishing_seconds + time.perf_counter() - start
         return is_due
+
+    def time_next(self, count: int) -> list[ExchangeTimes]:
+        """Return a list to which the times of the next `count` exchanges will be appended."""
+        self._times = []
+        self._times_wanted = count
+        return self._times
+
+    def _wait_and_time(self) -> None:
+        if self._sent_at is None:
+            self._wait_for_others()
+            return
+        awaited = self._now()
+        self._wait_for_others()
+        self._times.append(ExchangeTimes(self._sent_at, awaited, self._now()))
+
+    def _now(self) -> timeline.Moment:
+        device = self.parameters.device
+        return timeline.Moment(torch.cuda.current_stream(device) if device.type == "cuda" else None)
 
     def _show_weights_to_codec(self) -> None:
         """Let a codec that extrapolates the weights see them before the last updates that precede its next message."""

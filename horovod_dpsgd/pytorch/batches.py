@@ -116,6 +116,15 @@ def to_device(batch: Batch, device: str) -> Batch:
     return moved(tuple(batch) if isinstance(batch, list) else batch)
 
 
+def cloned(batch: Batch) -> Batch:
+    """Return a batch with copies of this one's tensors and containers."""
+    if isinstance(batch, Tensor):
+        return batch.clone()
+    if isinstance(batch, Mapping | tuple | list):
+        return _mapped(batch, cloned)
+    return batch
+
+
 def _sample_fields(batch: Batch) -> list[Any]:
     return [field for field in _fields(batch) if _has_samples(field)]
 

@@ -9,7 +9,7 @@ import time
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Literal, get_args
+from typing import Literal, get_args
 
 import torch
 
@@ -19,6 +19,23 @@ ACTIVITIES: tuple[Activity, ...] = get_args(Activity)
 _this_thread = threading.local()
 
 
+class Moment:
+    """The present time, or the time at which a GPU's stream finishes the work that it has now."""
+
+    def __init__(self, stream: torch.cuda.Stream | None) -> None:
+        self._event = stream.record_event(torch.cuda.Event(enable_timing=True)) if stream else None
+        self._seconds = time.perf_counter()
+
+    def has_passed(self) -> bool:
+        return self._event is None or bool(self._event.query())
+
+    def seconds_since(self, earlier: "Moment") -> float:
+        """Return the time between two moments of one stream, which have passed."""
+        if self._event is None or earlier._event is None:
+            return self._seconds - earlier._seconds
+        return float(earlier._event.elapsed_time(self._event)) / 1e3
+
+
 class Timeline:
     """The time that one rank has spent on each activity. Outside all sections it is computing."""
 
@@ -26,7 +43,7 @@ class Timeline:
         self.activity: Activity = "computing"
         self._stream = torch.cuda.current_stream() if device == "cuda" else None
         self._seconds = dict.fromkeys(ACTIVITIES, 0.0)
-        self._marks: deque[tuple[Any, Activity]] = deque()  # the time or the CUDA event at which each began
+        self._marks: deque[tuple[Moment, Activity]] = deque()  # when each began
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -44,17 +61,16 @@ class Timeline:
         self.switch(self.activity)
 
     def switch(self, activity: Activity) -> None:
-        now = self._stream.record_event(torch.cuda.Event(enable_timing=True)) if self._stream else time.perf_counter()
-        self._marks.append((now, activity))
+        self._marks.append((Moment(self._stream), activity))
         self.activity = activity
 
     def seconds(self) -> dict[Activity, float]:
         """Return the sums, as far as the GPU has come. Call it now and then, which frees the events."""
         marks = self._marks
-        while len(marks) > 1 and (not self._stream or marks[1][0].query()):
+        while len(marks) > 1 and marks[1][0].has_passed():
             start, activity = marks.popleft()
             end, _ = marks[0]
-            self._seconds[activity] += start.elapsed_time(end) / 1e3 if self._stream else end - start
+            self._seconds[activity] += end.seconds_since(start)
         return dict(self._seconds)
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.gossip.transports.network_trial import NetworkInUse
 from horovod_dpsgd.job.signals import AUTO_MINUTES
 from horovod_dpsgd.pytorch.timeline import Activity
 from horovod_dpsgd.system.processes import is_elastic
@@ -33,7 +32,7 @@ def plan(state: RunState, coordinator: Coordinator) -> str:
     lines = [f"{coordinator.describe_job()}, device {device.describe(recipe.device)}, {_training(state, coordinator)}"]
     if state.learners.size == 1:
         lines.append("1 learner: nobody to average with (`mpirun -np 4` before the command starts 4)")
-    lines += _remarks_on_traffic(recipe, coordinator.network_in_use)
+    lines += _remarks_on_traffic(recipe, coordinator)
     warmup = recipe.warmup_steps(task.samples)
     if warmup > state.total_steps:
         lines.append(
@@ -67,20 +66,23 @@ def _remarks_on_amp(state: RunState) -> list[str]:
     return []
 
 
-def _remarks_on_traffic(recipe: Recipe, network: NetworkInUse | None) -> list[str]:
+def _remarks_on_traffic(recipe: Recipe, coordinator: Coordinator) -> list[str]:
     """Return lines that say what crosses between hosts, and by which network."""
     lines = []
-    if recipe.auto_topology and recipe.topology == Hierarchical.name:
+    if recipe.auto_topology and recipe.topology == Hierarchical.name and recipe.compression != "none":
         lines.append(
             f"topology auto has chosen hierarchical with compression={recipe.compression:g}: the learners of a host "
             f"average all weights, and hosts exchange 1/{recipe.compression:g} of them in a step"
         )
     if "ranks_per_learner" in recipe.auto_keys:
-        compression = str(recipe.compression).removesuffix(".0")
+        compression = f"compression={recipe.compression}".removesuffix(".0")
+        if coordinator.must_fit_to_link:
+            compression = "a compression that fits the link"
         lines.append(
-            f"topology auto has chosen ranks_per_learner={recipe.ranks_per_learner} with compression={compression}: "
+            f"topology auto has chosen ranks_per_learner={recipe.ranks_per_learner} with {compression}: "
             "a learner's ranks average their gradients on their host, and learners exchange compressed weights"
         )
+    network = coordinator.network_in_use
     if network:
         lines.append(f"the network between hosts is {network.description}")
     if network and network.warning:

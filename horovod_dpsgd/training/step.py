@@ -8,7 +8,7 @@ from torch import Tensor
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.pytorch import embeddings, timeline
 from horovod_dpsgd.pytorch.batches import Batch, count_samples
-from horovod_dpsgd.training import diagnostics
+from horovod_dpsgd.training import diagnostics, rehearsal
 from horovod_dpsgd.training.config.from_recipe import autocast
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.delays import Stopwatch, delay
@@ -44,6 +44,8 @@ class TrainingStep:
             raise DataError(NO_SAMPLES.format(step=step + 1))
         state = self._state
         coordinator = self._coordinator
+        if coordinator.must_fit_to_link:
+            self._fit_to_link(micro_batches)
         lr = state.schedule(step)
         for group in coordinator.optimizer.param_groups:
             group["lr"] = lr
@@ -75,7 +77,8 @@ class TrainingStep:
             is_last = index == len(micro_batches) - 1
             with self._coordinator.micro_batch(is_last), self._cheaper_pass(len(micro_batches)):
                 loss = self._loss(micro_batch) / divisors[index]
-                loss.backward()
+                with self._coordinator.last_backward() if is_last else nullcontext():
+                    loss.backward()
             losses.append(loss.detach())
         return sum(losses[1:], start=losses[0])  # starting from 0 would launch one more kernel
 
@@ -94,6 +97,11 @@ class TrainingStep:
     def _loss(self, batch: Batch) -> Tensor:
         with autocast(self._recipe):
             return self._state.task.loss(self._coordinator.network, batch)
+
+    def _fit_to_link(self, micro_batches: list[Batch]) -> None:
+        state = self._state
+        with state.measured.paused(), timeline.section("evaluating"):
+            self._coordinator.fit_to_link(rehearsal.step_seconds(state, self._backward, micro_batches))
 
     def _log_diagnostics(self, step: int, micro_batches: list[Batch], lr: float) -> None:
         state = self._state

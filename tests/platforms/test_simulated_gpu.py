@@ -92,6 +92,28 @@ def test_of_a_host_as_one_learner_only_the_compressed_messages_reach_host_memory
     assert cost["waits"] + cost["polls"] <= 4.25, cost  # the rescaler reads its statistics in one of the four steps
 
 
+def test_the_training_loop_all_reduces_during_the_backward_pass_with_the_result_of_cpus(mpirun, tmp_path):
+    options = ["--max-steps=3", "--lr=0.5", "--set=ranks_per_learner=2", "--set=accumulate=2", "--set=weight_decay=0.1"]
+    losses = []
+    for device in ("cpu", "cuda"):
+        done = mpirun(
+            2, *COMPUTING, GPU_PROGRAMS / "overlap.py", *options, "--device", device, "--output", tmp_path / device
+        )
+        losses.append(json.loads((tmp_path / device / "result.json").read_text())["heldout"]["loss"])
+    assert losses[1] == pytest.approx(losses[0], rel=1e-5)
+    # After the pass come the two buckets without a gradient, and the second gradient of `twice`
+    assert f"order: last all-reduce twice all-reduce twice first all-reduce{3 * ' all-reduce'}\n" in done.stdout
+
+
+def test_a_run_measures_its_link_by_nccl(torchrun, tmp_path):
+    program = (*COMPUTING, find_program("counting_task.py"), "--device=cuda", "--max-steps=3", "--output", tmp_path)
+    done = torchrun(4, *program, env={"FITS": "256", "RANKS_PER_HOST": "2"})
+    assert "by NCCL" in done.stdout and "--set compression=256 pins it" in done.stdout
+    assert "is aborted" not in done.stderr
+    sent = json.loads((tmp_path / "result.json").read_text())["bytes_sent_between_nodes_per_step"]
+    assert sent == pytest.approx(2e6 / 256, rel=0.1)
+
+
 def test_hierarchical_averages_by_nccl_and_only_the_share_that_crosses_reaches_the_host(mpirun):
     done = mpirun(4, GPU_PROGRAMS / "host_costs.py", "--nodes", "0011", "--hierarchical")
     cost = json.loads(done.stdout)

@@ -61,7 +61,7 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
 def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded_python, tmp_path):
     def train(name, steps, *options, each=2):
         recipe = "--recipe mnist-default --synthetic --batch-size 16 --lr 0.001 --set model_options.hidden=[1400]"
-        recipe += " --set optimizer=adamw --set rescale_updates=true --set eval_own=false"
+        recipe += " --set optimizer=adamw --set rescale_updates=true --set eval_own=false --set compression=16"
         words = [*recipe.split(), "--max-steps", str(steps), "--output", str(tmp_path / name), *options]
         done = run_on_host1(
             ["mpirun", "-np", str(2 * each), *mpirun_hosts(each), loaded_python, TRAIN, *words], timeout=HUNG

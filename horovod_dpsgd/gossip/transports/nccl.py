@@ -28,15 +28,15 @@ class NcclExchange(PartnerExchange):
         self._rate = torch.zeros(HEADER_BYTES, dtype=torch.uint8, device="cpu")
         peers = self._peers()
         group = cast(TorchGroup, self.learners.group)
-        self._gpus = NcclGroup(group, group.new_store(0), self.parameters.device, len(peers))
-        self._sent = torch.zeros(self.codec.numel, dtype=self.codec.dtype, device=self._gpus.device)
+        self.gpus = NcclGroup(group, group.new_store(0), self.parameters.device, len(peers))
+        self._sent = torch.zeros(self.codec.numel, dtype=self.codec.dtype, device=self.gpus.device)
         self._inboxes: list[Tensor] = []
         # NCCL connects two GPUs at their first message, and blocks the host until both are ready. PyTorch wants all
         # ranks in the first call of a group
-        number = torch.zeros(1, device=self._gpus.device)
-        self.learners.wait_until(self._gpus.all_reduce(number), "the start of the exchange")
+        number = torch.zeros(1, device=self.gpus.device)
+        self.learners.wait_until(self.gpus.all_reduce(number), "the start of the exchange")
         for peer in sorted(peers, key=lambda peer: (peer + self.learners.rank) % self.learners.size):
-            self.learners.wait_until(self._gpus.swap(number, {peer: number.clone()}), "the start of the exchange")
+            self.learners.wait_until(self.gpus.swap(number, {peer: number.clone()}), "the start of the exchange")
 
     @property
     def messages(self) -> None:
@@ -52,7 +52,7 @@ class NcclExchange(PartnerExchange):
         return {peer for step in range(graph.period) for peer in graph.partners(step, rank)}
 
     def finish_messages(self) -> None:
-        self._gpus.close(self.learners.without_timeout())
+        self.gpus.close(self.learners.without_timeout())
         super().finish_messages()
 
     def _buffer(self, step: int) -> Tensor:
@@ -67,7 +67,7 @@ class NcclExchange(PartnerExchange):
         self._rates = {k: torch.empty_like(self._rate) for k in partners}
         self._partner_weights = dict(zip(partners, self._inboxes, strict=False))
         rates = self._engine.swap(self._rate, self._rates, self._due)
-        weights = self._gpus.swap(self._sent, self._partner_weights)
+        weights = self.gpus.swap(self._sent, self._partner_weights)
         self._transfers = dict.fromkeys((rates.done, weights), lambda: self._nothing_from(partners))
 
     def _wait_for_others(self) -> None:
@@ -75,4 +75,4 @@ class NcclExchange(PartnerExchange):
         self._observe(self._rates)
 
     def _free(self) -> None:
-        self._gpus.close(self.learners)
+        self.gpus.close(self.learners)

@@ -81,11 +81,16 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
             stored.device = overrides["device"] = "cpu"
         # A fixed group may have made a choice that does not suit an elastic job
         if stored.auto_topology and (stored.auto_keys or stored.topology == Hierarchical.name):
-            unchosen = topology_choice.undone(dict(stored), original=dict(stored))
+            unchosen = topology_choice.undone(dict(stored))
             overrides = unchosen | overrides
             stored = stored.model_copy(update=unchosen | {"topology": Matching.name, "auto_topology": True})
     name, text = (args.recipe, "") if args.recipe else (begun_with, of_job)
     recipe = recipe_file.load(name, recipe_folder, overrides, resumed=stored, text=text)
+    is_set = overrides.get("compression") == recipe.compression
+    is_edited = stored.auto_choice.get("compression", stored.compression) != stored.compression
+    if is_set or is_edited:
+        topology_choice.pin_compression(recipe)
+        stored.compression = recipe.compression
     if not of_job:  # else joining compares them
         check_resumable(stored, recipe)
     return recipe

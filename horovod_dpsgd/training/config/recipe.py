@@ -33,7 +33,7 @@ WATCHING = {
 # May change on resuming
 FREE = LENGTHS | WATCHING | {
     "format", "data_dir", "accumulate", "auto_accumulate", "auto_topology", "fast_kernels", "stall_timeout",
-    "slow_learner", "jitter", "auto_keys",
+    "slow_learner", "jitter", "auto_keys", "auto_choice", "auto_hosts",
 }  # fmt: skip
 FREE_OPTIONS = {"data_options": "workers", "model_options": "activation_checkpointing"}
 LARGE_RANK_BATCH = 128  # from here on, rounding to a multiple of 8 changes a batch by at most 3 %
@@ -92,7 +92,9 @@ class Recipe(BaseModel):
     algo: str = "dpsgd"
     topology: str = "matching"  # "auto" becomes "matching" with auto_topology
     auto_topology: bool = False  # the run chooses its topology when it starts: see `topology_choice`
-    auto_keys: list[str] = []  # the other keys that it has chosen
+    auto_keys: list[str] = []  # the other keys that the user has left to it
+    auto_choice: dict[str, Any] = {}  # a copy of the values that it has chosen, by which edits are recognized
+    auto_hosts: list[str] | None = []  # for which it has chosen, as HOST:RANKS; null if a run has not recorded them
     power_sgd_rank: int = Field(0, ge=0)  # SSGD under torchrun: PyTorch's PowerSGD sends gradients of this rank
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
     mix_moments: bool = False  # DPSGD: average momentum, or Adam's moments, like the weights

@@ -1,7 +1,6 @@
 """Read a recipe from its YAML file, overridden by the command line."""
 
 import filecmp
-import json
 from collections.abc import Mapping
 from difflib import get_close_matches
 from pathlib import Path
@@ -13,7 +12,6 @@ from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training.config import recipe_yaml, topology_choice
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe, is_model_file, model_identity
 from horovod_dpsgd.training.storage import upgrade
-from horovod_dpsgd.training.storage.run_log import RESULT
 
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
@@ -21,7 +19,7 @@ LORA = ("lora_alpha", "lora_dropout", "use_rslora", "use_dora", "init_lora_weigh
 # The model_options that apply to any model of a task
 TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
 # A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
-SETTLED = ("legacy", "data_version", "device", "fast_kernels")
+SETTLED = ("legacy", "data_version", "device", "fast_kernels", "compression")
 
 
 def load(
@@ -63,8 +61,7 @@ def load(
     keys, lines = read(path, text)
     is_of_a_run = path.name == "config.yaml" or "format" in keys  # a copy under another name has that key too
     if is_new_run or (resumed and topology_choice.has_other_choice(keys, resumed)):
-        original = _recipe_in_result(path.parent) if keys.get("auto_topology") else None
-        keys.update(topology_choice.undone(keys, original))
+        keys.update(topology_choice.undone(keys))
     synthetic_lr = keys.pop("synthetic_lr", None)
     if synthetic_lr is not None and overrides.get("synthetic") and not RATES & overrides.keys():
         keys["lr"] = synthetic_lr
@@ -112,14 +109,6 @@ def read(path: Path, text: str = "") -> tuple[dict[str, Any], dict[str, int]]:
         return upgrade.recipe(keys, path), lines
     except DataError as error:
         raise RecipeError(str(error)) from error
-
-
-def _recipe_in_result(run: Path) -> dict[str, Any] | None:
-    """Return the copy of its recipe that a run has stored when it ended, if there is one."""
-    try:
-        return dict(json.loads((run / RESULT).read_text())["config"])
-    except (OSError, ValueError, LookupError, TypeError):  # the recipe may be a copy in any folder
-        return None
 
 
 def _keep_settled(keys: dict[str, Any], stored: Recipe) -> None:

@@ -1,7 +1,8 @@
-"""Settle `topology: auto` when a run starts. A resumed run keeps that choice, and a new run makes its own.
+"""Settle `topology: auto` when a run starts. A resume on the same hosts keeps that choice.
 
-A stored recipe has the chosen values. `auto_topology` says that the run has chosen its `topology`, and `auto_keys`
-lists the other keys that it has set, which tells them from the user's own.
+A stored recipe has the chosen values, and beside them the user's request: `auto_topology`, and in `auto_keys` the other
+keys that were left to the run. `auto_choice` is a copy of the chosen values, so a value that differs from it is the
+user's edit. `auto_hosts` is empty until the choice is complete, which may take a measurement (see `link_choice`).
 """
 
 import math
@@ -14,22 +15,74 @@ from pydantic import ValidationError
 from torch import nn
 
 from horovod_dpsgd.algorithms import auto_topology
-from horovod_dpsgd.job.placement import are_hosts_equal
+from horovod_dpsgd.job.placement import Placement, are_hosts_equal
 from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
 
 UNSET: dict[str, Any] = {"compression": "none", "ranks_per_learner": None}  # "auto" may replace these values
+RECORD = ("auto_topology", "auto_keys", "auto_choice", "auto_hosts")
+
+
+# Choosing
 
 
 def settle(recipe: Recipe, model: nn.Module, node_of: Sequence[int]) -> None:
-    """Write the choice for a new run of a fixed group into its recipe, which has `matching` until then."""
-    if not recipe.auto_topology or recipe.auto_keys or recipe.topology != Matching.name:
+    """Write the choice for a fixed group into its recipe, unless it is complete. Until then that has `matching`.
+
+    A resumed run that has chosen host learners or `hierarchical` keeps them, so that each rank continues its own state.
+    """
+    if not _is_open(recipe):
         return
-    weights = sum(p.numel() for p in model.parameters() if p.requires_grad)
-    choice = _choose(recipe, node_of, weights)
-    recipe.auto_keys = [key for key in UNSET if key in choice]
+    if not recipe.auto_keys and recipe.topology == Matching.name:
+        weights = sum(p.numel() for p in model.parameters() if p.requires_grad)
+        _store(recipe, **{"topology": Matching.name} | _choose(recipe, node_of, weights))
+    _choose_pairs(recipe, len(node_of))
+
+
+def depends_on_link(recipe: Recipe, hosts: Placement) -> bool:
+    """Return whether the compression that `settle` has left is provisional."""
+    return _is_open(recipe) and hosts.nodes > 1 and set(recipe.auto_keys) == UNSET.keys()
+
+
+def take_compression(recipe: Recipe, compression: float, ranks: int) -> None:
+    """Replace the provisional compression of a job of so many ranks."""
+    _store(recipe, compression=compression)
+    _choose_pairs(recipe, ranks)
+
+
+def conclude(recipe: Recipe, hosts: Placement) -> None:
+    """Note that the choice is complete, and holds for these hosts."""
+    if recipe.auto_topology:
+        recipe.auto_hosts = _describe(hosts)
+
+
+def _is_open(recipe: Recipe) -> bool:
+    return recipe.auto_topology and recipe.auto_hosts == []
+
+
+def _describe(hosts: Placement) -> list[str]:
+    ranks_by_host = Counter(zip(hosts.node_of, hosts.hosts, strict=True))
+    return sorted(f"{name}:{ranks}" for (_, name), ranks in ranks_by_host.items())
+
+
+def _store(recipe: Recipe, **choice: Any) -> None:
     for key, value in choice.items():
         setattr(recipe, key, value)
+    recipe.auto_choice = recipe.auto_choice | choice
+    recipe.auto_keys = [key for key in UNSET if key in choice or key in recipe.auto_keys]
+
+
+def _chosen_ranks(recipe: Recipe) -> int | None:
+    """Return the ranks of a learner if "auto" has grouped them."""
+    if "ranks_per_learner" in recipe.auto_keys and isinstance(recipe.ranks_per_learner, int):
+        return recipe.ranks_per_learner
+    return None
+
+
+def _choose_pairs(recipe: Recipe, ranks: int) -> None:
+    ranks_per_learner = _chosen_ranks(recipe)
+    if ranks_per_learner:
+        _store(recipe, topology=auto_topology.between_hosts(ranks // ranks_per_learner, recipe.mixing))
 
 
 def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, Any]:
@@ -77,47 +130,46 @@ def _is_valid_with(recipe: Recipe, **changes: Any) -> bool:
     return True
 
 
+# Resuming on other hosts
+
+
 def fit_to_hosts(recipe: Recipe, node_of: Sequence[int]) -> None:
     """If a run resumes on smaller hosts, split the learners that "auto" has formed, so that none spans two hosts."""
-    if "ranks_per_learner" in recipe.auto_keys and isinstance(recipe.ranks_per_learner, int):
-        recipe.ranks_per_learner = math.gcd(recipe.ranks_per_learner, *Counter(node_of).values())
+    ranks = _chosen_ranks(recipe)
+    if ranks:
+        _store(recipe, ranks_per_learner=math.gcd(ranks, *Counter(node_of).values()))
 
 
-def undone(keys: Mapping[str, Any], original: Mapping[str, Any] | None = None) -> dict[str, Any]:
-    """Return the keys that turn an earlier run's choice back into "auto". A value that the user has edited stays.
+def reopen_on_other_hosts(recipe: Recipe, hosts: Placement, keeps_learners: bool) -> None:
+    """Let a resumed run choose again, unless it has the hosts for which it has chosen.
 
     Args:
-        original: The keys with which that run has trained. Without them, an edit is recognized only if "auto" cannot
-            have chosen its value.
+        keeps_learners: Whether each rank resumes from its own state. If not, the learners may also grow.
     """
-    chosen = keys.get("auto_keys", [])
-    if not isinstance(chosen, list):  # `Recipe` refuses it
-        return {}
-    if not keys.get("auto_topology"):
-        return {"auto_keys": []}
-    if not (original and original.get("auto_topology") and original.get("auto_keys") == chosen):
-        original = _likely_choice(keys, chosen)
+    if recipe.auto_hosts == _describe(hosts) or (recipe.auto_hosts is None and keeps_learners):
+        return
+    recipe.auto_hosts = []
+    if _chosen_ranks(recipe) and not keeps_learners and hosts.nodes > 1 and are_hosts_equal(hosts.node_of):
+        _store(recipe, ranks_per_learner=hosts.local_size)
 
-    changes: dict[str, Any] = {"auto_topology": False, "auto_keys": []}
-    if keys.get("topology", Matching.name) == original.get("topology"):
+
+# Reading a stored recipe
+
+
+def undone(keys: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys that turn an earlier run's choice back into "auto". A value that the user has edited stays."""
+    choice = keys.get("auto_choice", {})
+    if not isinstance(choice, dict) or not isinstance(keys.get("auto_keys", []), list):  # `Recipe` refuses them
+        return {}
+    changes = {key: Recipe.model_fields[key].get_default() for key in RECORD}
+    if not keys.get("auto_topology"):
+        return changes
+    if keys.get("topology", Matching.name) == choice.get("topology", Matching.name):
         changes["topology"] = AUTO
     for key, unset in UNSET.items():
-        if key in chosen and keys.get(key) == original.get(key):
+        if key in choice and keys.get(key) == choice[key]:
             changes[key] = unset
     return changes
-
-
-def _likely_choice(keys: Mapping[str, Any], chosen: list[str]) -> dict[str, Any]:
-    """Return the result of `_choose` that sets the keys `chosen`, and is closest to a stored recipe."""
-    if "ranks_per_learner" in chosen:
-        choice: dict[str, Any] = {"topology": Matching.name, "compression": auto_topology.HOST_COMPRESSION}
-        if keys.get("ranks_per_learner") not in (1, "host"):
-            choice["ranks_per_learner"] = keys.get("ranks_per_learner")
-        return choice
-    is_compressed = keys.get("compression", "none") != "none"
-    if is_compressed and (chosen or keys.get("topology") == Hierarchical.name):
-        return {"topology": Hierarchical.name, "compression": auto_topology.COMPRESSION}
-    return {} if chosen else {"topology": Matching.name}
 
 
 def has_other_choice(keys: Mapping[str, Any], stored: Recipe) -> bool:
@@ -127,11 +179,18 @@ def has_other_choice(keys: Mapping[str, Any], stored: Recipe) -> bool:
 
 def kept(keys: Mapping[str, Any], stored: Recipe) -> dict[str, Any]:
     """Return the keys that "auto" stands for in a resumed run: those that the run has. Else there are none."""
+    record = {key: getattr(stored, key) for key in RECORD}
     if keys.get("topology") != AUTO:
-        return {}
-    choice = {key: getattr(stored, key) for key in ("topology", "auto_topology", "auto_keys")}
+        return record if keys.get("auto_topology") else {}
+    choice = record | {"topology": stored.topology}
     for key, unset in UNSET.items():
         is_implied = key in stored.auto_keys or stored.topology == Hierarchical.name
         if is_implied and keys.get(key, unset) == unset:
             choice[key] = getattr(stored, key)
     return choice
+
+
+def pin_compression(recipe: Recipe) -> None:
+    """Make the compression of a resumed run the user's own, which also holds on other hosts."""
+    recipe.auto_keys = [key for key in recipe.auto_keys if key != "compression"]
+    recipe.auto_choice = {key: value for key, value in recipe.auto_choice.items() if key != "compression"}

@@ -43,12 +43,14 @@ class Coordinator(ABC):
         network: The model as it is called in training, which may be compiled or wrapped.
         resume_remark: What the user should know about the state that the run has resumed from.
         network_in_use: What carries the weights between hosts, if that is known.
+        must_fit_to_link: Whether `fit_to_link` has to be called before the next step.
     """
 
     algorithm: Algorithm
     optimizer: torch.optim.Optimizer
     resume_remark = ""
     network_in_use: NetworkInUse | None = None
+    must_fit_to_link = False
 
     def __init__(self, state: RunState) -> None:
         self.state = state
@@ -74,6 +76,9 @@ class Coordinator(ABC):
     def end_interval(self) -> Due:
         """Call it after each interval. Afterwards `state.step` is up to date."""
 
+    def fit_to_link(self, step_seconds: float) -> None:  # noqa: B027 (optional)
+        """Choose the compression for the link between the hosts, given the time of a step's passes."""
+
     def begin_step(self) -> None:  # noqa: B027 (optional)
         """Start the step's communication, unless the forward pass does."""
 
@@ -84,6 +89,10 @@ class Coordinator(ABC):
     @abstractmethod
     def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
         """Return the context of one forward and backward pass of a step."""
+
+    def last_backward(self) -> AbstractContextManager[None]:
+        """Return the context of the last `backward()` of a step."""
+        return nullcontext()
 
     @abstractmethod
     def end_step(self) -> None:

@@ -275,7 +275,8 @@ class ElasticCoordinator(Coordinator):
         self._close_log()
 
     def _shaping_keys(self) -> dict[str, Any]:
-        return shaping(self.recipe.model_dump(mode="json"), job_recipe.MAY_DIFFER)
+        # A resume may change the compression. The optimizer checks that the learners of a running job agree on it
+        return shaping(self.recipe.model_dump(mode="json"), job_recipe.MAY_DIFFER | {"compression"})
 
     # The job
 

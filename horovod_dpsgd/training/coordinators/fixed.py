@@ -8,14 +8,16 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.processes import is_launched
+from horovod_dpsgd.training import link_choice
 from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.from_recipe import make_algorithm, members
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval, StepBatches
@@ -36,8 +38,10 @@ class FixedCoordinator(Coordinator):
         super().__init__(state)
         recipe = self.recipe
         learners = self.learners
-        if resume_from is None:
-            topology_choice.settle(recipe, state.model, learners.node_of)
+        topology_choice.settle(recipe, state.model, learners.node_of)
+        self.must_fit_to_link = topology_choice.depends_on_link(recipe, learners)
+        if not self.must_fit_to_link:
+            topology_choice.conclude(recipe, learners)
         self._make_algorithm()
         if isinstance(self.algorithm, Decentralized):
             self.network_in_use = self.algorithm.find_network()
@@ -87,11 +91,20 @@ class FixedCoordinator(Coordinator):
     def _is_due(self, every: int) -> bool:
         return bool(every) and self.state.step % every == 0
 
+    def fit_to_link(self, step_seconds: float) -> None:
+        link_choice.fit(self.state, cast(DPSGD, self.algorithm), step_seconds)
+        self.must_fit_to_link = False
+
     def begin_step(self) -> None:
         self.algorithm.begin_step()
 
     def micro_batch(self, is_last: bool) -> AbstractContextManager[None]:
         return self.algorithm.micro_batch(is_last)
+
+    def last_backward(self) -> AbstractContextManager[None]:
+        if isinstance(self.algorithm, Decentralized):
+            return self.algorithm.replica.last_backward()
+        return super().last_backward()
 
     def end_step(self) -> None:
         self.algorithm.end_step()
@@ -191,6 +204,8 @@ class FixedCoordinator(Coordinator):
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
             self.resume_remark = f", from the mean model of {counted(manifest.learners, 'rank')}"
         state.load_state_dict(upgrade.run_state(saved))
+        if self.must_fit_to_link:  # loading would send a message, whose size suited the last link
+            cast(DPSGD, self.algorithm).exchange.postpone()
         self._load_algorithm(saved["algorithm"], manifest)
         state.step = manifest.step
 

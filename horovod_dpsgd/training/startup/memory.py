@@ -11,7 +11,7 @@ from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import cgroups, machine
 from horovod_dpsgd.system.processes import release_free_memory
-from horovod_dpsgd.topology import Hierarchical
+from horovod_dpsgd.topology import Doubling, Hierarchical
 from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.result import counted
@@ -45,6 +45,8 @@ def copies_of_weights(recipe: Recipe, ranks: int) -> int:
     # Two messages, and the scratch space of mixing and of a mean
     has_whole_copies = isinstance(recipe.compression, str) or recipe.topology == Hierarchical.name
     exchange = 3 if ranks > 1 and has_whole_copies else 1
+    if recipe.topology == Doubling.name and not has_whole_copies:
+        exchange += 1  # the share that the codec extrapolates, which may be all weights
     options = recipe.slow_momentum + 2 * (recipe.outer_lr is not None) + 2 * moments * recipe.mix_moments
     return moments + exchange + options
 

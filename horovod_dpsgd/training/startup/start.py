@@ -53,6 +53,9 @@ def prepare(
     folder, marker = ranks.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume), job))
     _check_shared(marker, ranks)
     manifest = _newest_checkpoint(folder, recipe, ranks, args.resume_average) if args.resume else None
+    if not leader:
+        keeps_learners = manifest is not None and manifest.fits(members(recipe, learners.node_of))
+        topology_choice.reopen_on_other_hosts(recipe, learners, keeps_learners)
     if ranks.by_first(lambda: os.path.exists(folder / CONFIG) and run_folder.has_checkpoint(folder)):
         recipe.stored_run = folder
     elif recipe.init_from:  # other hosts need not have that run

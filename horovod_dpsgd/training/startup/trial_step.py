@@ -66,8 +66,7 @@ def least_accumulate(
 def _move_to_gpu(model: nn.Module, recipe: Recipe, ranks: int, node_of: Sequence[int]) -> list[Tensor]:
     """Move the model, and return tensors that take the place of the optimizer's and the algorithm's memory."""
     settled = recipe.model_copy()
-    if not recipe.stored_run:
-        topology_choice.settle(settled, model, node_of)
+    topology_choice.settle(settled, model, node_of)
     if recipe.shard_model:
         shards = memory.count_shards(settled, node_of)
         return shard_stand_in.convert(model, shards, memory.copies_of_weights(settled, ranks // shards))

@@ -7,6 +7,7 @@ Formats up to 12 stored no number. That of a recipe follows from its keys. Other
 leave alone what is there already.
 """
 
+import json
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -65,6 +66,7 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         15: _recipe_to_15,
         16: _recipe_to_16,
         17: _recipe_to_17,
+        19: partial(_recipe_to_19, origin),
     }
     return _apply(steps, keys, origin)
 
@@ -107,6 +109,35 @@ def _recipe_to_17(keys: Keys) -> Keys:
     if keys.get("task") == "whisper":
         keys = _with_legacy(keys, "untrained_language_token")
     return keys
+
+
+def _recipe_to_19(origin: Path | str, keys: Keys) -> Keys:
+    """Until then a run kept no copy of what "auto" had chosen, except in the result that it wrote when it ended."""
+    chosen = keys.get("auto_keys", [])
+    if not keys.get("auto_topology") or not isinstance(chosen, list):
+        return keys
+    original = _recipe_in_result(origin.parent) if isinstance(origin, Path) else {}
+    if not (original.get("auto_topology") and original.get("auto_keys") == chosen):
+        original = _choice_of_format_18(keys, chosen)
+    choice = {key: original.get(key) for key in ("topology", *chosen)}
+    return keys | {"auto_choice": choice, "auto_hosts": None}
+
+
+def _recipe_in_result(run: Path) -> Keys:
+    try:
+        return dict(json.loads((run / "result.json").read_text())["config"])
+    except (OSError, ValueError, LookupError, TypeError):  # the recipe may be a copy in any folder
+        return {}
+
+
+def _choice_of_format_18(keys: Keys, chosen: list[str]) -> Keys:
+    """Return the one of that format's three choices that sets the keys `chosen`, and is closest to a stored recipe."""
+    if "ranks_per_learner" in chosen:
+        ranks = keys.get("ranks_per_learner")
+        return {"topology": "matching", "compression": 16, "ranks_per_learner": None if ranks in (1, "host") else ranks}
+    if keys.get("compression", "none") != "none" and (chosen or keys.get("topology") == "hierarchical"):
+        return {"topology": "hierarchical", "compression": 4}
+    return {} if chosen else {"topology": "matching"}
 
 
 def _with_legacy(keys: Keys, *names: str) -> Keys:

@@ -7,6 +7,7 @@ import torch
 import yaml
 from conftest import REPOSITORY
 
+from horovod_dpsgd.job.placement import Placement
 from horovod_dpsgd.training.config import command_recipe, topology_choice
 
 LARGE = torch.nn.Linear(1000, 1000, device="meta")
@@ -29,6 +30,24 @@ def started(words, node_of=TWO_HOSTS, program="cv"):
 
 def choice(recipe):
     return recipe.topology, recipe.compression, recipe.ranks_per_learner
+
+
+def in_format_18(keys):
+    return {key: value for key, value in keys.items() if key not in ("auto_choice", "auto_hosts")} | {"format": 18}
+
+
+def run_on(hosts, folder, words, fits, keeps_learners=True):
+    """Starts or resumes a run whose link `fits` a compression. `hosts` has the letter of each rank's host."""
+    placement = Placement(0, tuple(sorted(set(hosts)).index(name) for name in hosts), tuple(hosts))
+    recipe = read(f"{words} --output {folder} --resume auto")
+    topology_choice.fit_to_hosts(recipe, placement.node_of)
+    topology_choice.reopen_on_other_hosts(recipe, placement, keeps_learners)
+    topology_choice.settle(recipe, LARGE, placement.node_of)
+    if topology_choice.depends_on_link(recipe, placement):
+        topology_choice.take_compression(recipe, float(fits), placement.size)
+    topology_choice.conclude(recipe, placement)
+    (folder / "config.yaml").write_text(recipe.text())
+    return choice(recipe)
 
 
 def test_only_the_recipes_for_ones_own_data_choose():
@@ -149,13 +168,43 @@ def test_host_learners_resume_with_diagnostics(tmp_path, again):
         ("--diagnostics", {"diagnostics": False}, False, HOSTS),
     ],
 )
-def test_an_edited_recipe_starts_a_run_and_resumes_it(tmp_path, options, edits, has_result, expected):
+@pytest.mark.parametrize("is_of_format_18", [False, True])
+def test_an_edited_recipe_starts_a_run_and_resumes_it(tmp_path, options, edits, has_result, expected, is_of_format_18):
     keys = started(f"--recipe fine-tune-resnet {options}", (0, 1) * 4).model_dump(mode="json")
+    if is_of_format_18:
+        keys = in_format_18(keys)
     (tmp_path / "config.yaml").write_text(yaml.dump(keys | edits))
-    if has_result:
+    if has_result and is_of_format_18:
         (tmp_path / "result.json").write_text(json.dumps({"config": keys}))
     command = f"--recipe {tmp_path}/config.yaml --output {tmp_path}/new --resume auto"
     new = started(command)
     (tmp_path / "new").mkdir()
     (tmp_path / "new/config.yaml").write_text(new.text())
     assert choice(new) == choice(read(command)) == expected
+
+
+@pytest.mark.parametrize("again", ["", "--recipe fine-tune-resnet"])
+def test_only_other_hosts_make_a_run_choose_again_until_the_user_pins_its_compression(tmp_path, again):
+    assert run_on("aaaa", tmp_path, "--recipe fine-tune-resnet", 7) == PAIRS
+    assert run_on("aabb", tmp_path, again, 64) == ("matching", 64, 2)
+    assert run_on("bbaa", tmp_path, again, 7) == ("matching", 64, 2)
+    assert run_on("aacc", tmp_path, again, 7) == ("matching", 7, 2)
+    assert run_on("abcdefgh" * 4, tmp_path, again, 16, keeps_learners=False) == ("doubling", 16, 4)
+    assert run_on("bcdefghi" * 4, tmp_path, again, 256) == ("matching", 256, 4)
+    assert run_on("aabb", tmp_path, f"{again} --set compression=256", 7, keeps_learners=False) == ("matching", 256, 2)
+    assert run_on("ccdd", tmp_path, again, 7) == ("matching", 256, 2)
+
+
+@pytest.mark.parametrize("options", ["", SGD, "--topology ring"])
+def test_any_resume_takes_a_compression_and_later_ones_keep_it(tmp_path, options):
+    command = f"--recipe fine-tune-resnet {options}"
+    topology, _, ranks = run_on("aabb", tmp_path, command, 7)
+    assert run_on("aabb", tmp_path, f"{command} --set compression=40", 7) == (topology, 40, ranks)
+    assert run_on("ccdd", tmp_path, command, 7) == (topology, 40, ranks)
+
+
+@pytest.mark.parametrize(("keeps_learners", "compression"), [(True, 16), (False, 64)])
+def test_a_run_of_format_18_chooses_again_only_with_other_learners(tmp_path, keeps_learners, compression):
+    keys = in_format_18(started("--recipe fine-tune-resnet").model_dump(mode="json"))
+    (tmp_path / "config.yaml").write_text(yaml.dump(keys))
+    assert run_on("aabb", tmp_path, "", 64, keeps_learners) == ("matching", compression, 2)

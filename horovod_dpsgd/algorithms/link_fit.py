@@ -1,0 +1,125 @@
+"""Find the compression whose message a link carries within a step, and name it if learners keep waiting for theirs."""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+from statistics import fmean
+
+from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.gossip.exchange import Exchange, ExchangeTimes
+from horovod_dpsgd.gossip.transports.link_trial import Link
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.mixing import refusal
+from horovod_dpsgd.topology import shares_of
+
+log = logging.getLogger(__name__)
+
+LADDER = (7.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # at 7 a message holds all weights. Beyond 256, too many steps are lost
+LATENCY_SHARE = 1 / 4  # a message that adds less than this to the latency is not worth compressing further
+
+TIMED = 10  # exchanges in a row
+TIMED_EVERY = 100  # exchanges
+LONG_WAIT = 0.2  # of the time
+MIN_WAIT_SECONDS = 0.05  # in an exchange. A shorter wait may be the scheduler's
+MIN_BYTES = 2**17  # of a rank's weights. Less is delayed by the latency alone
+
+
+def least_compression(link: Link, nbytes: int, seconds: float) -> float:
+    """Return the least compression of `LADDER` with which `nbytes` of float32 weights cross within `seconds`."""
+    available = max(seconds - link.latency, LATENCY_SHARE * link.latency)
+    return _round_up(nbytes / link.bytes_per_second / available)
+
+
+def _round_up(compression: float) -> float:
+    return next((rung for rung in LADDER if rung >= compression), LADDER[-1])
+
+
+class SlowLinkHint:
+    """Warns once if all learners keep waiting for their messages. Creating and closing it is collective.
+
+    A straggler makes the others wait too, but does not wait itself. So each learner that waits tells the first one,
+    which warns only if it hears from all. Nobody waits for these reports, and they never change an option.
+
+    Args:
+        learners: One rank of each learner.
+    """
+
+    def __init__(self, learners: Learners) -> None:
+        self._learners = learners
+        self._mailbox = learners.mailbox("slow link", {"turn": int})
+        self._turn = -1  # the last stretch of TIMED_EVERY exchanges in which some were timed
+        self._times: list[ExchangeTimes] = []
+        self._last_reports: dict[int, int] = {}  # their turns, by learner
+        self._hint = ""  # until all learners have reported
+        self._has_warned = False
+
+    @staticmethod
+    def can_help(exchange: Exchange, settings: Settings) -> bool:
+        """Return whether the weights cross between hosts, with options that allow `compression=N`."""
+        is_refused = refusal(replace(settings.mixing, compression=LADDER[0]), exchange.topology.name)
+        return exchange.learners.nodes > 1 and not (is_refused or settings.mix_moments)
+
+    def end_step(self, exchange: Exchange, ratio: float | None, overlaps: bool) -> None:
+        """Call it after each step.
+
+        Args:
+            exchange: The exchange of the weights.
+            ratio: Its `Settings.compression_ratio`.
+            overlaps: Whether its messages travel during the computation.
+        """
+        turn = exchange.step // exchange.topology.local_steps // TIMED_EVERY
+        if turn != self._turn:
+            self._turn = turn
+            self._hint = ""
+            self._times = exchange.time_next(TIMED)
+            self._read_reports()  # or they would pile up at a learner that never waits
+        if len(self._times) == TIMED and self._times[-1].arrived.has_passed():
+            self._report(_describe_wait(self._times, exchange, ratio, overlaps))
+            self._times = []
+        if self._hint:
+            self._warn_if_all_wait()
+
+    def _report(self, hint: str) -> None:
+        first = self._learners.training()[0]
+        if self._learners.rank == first:
+            self._hint = hint
+        elif hint:
+            self._mailbox.send({"turn": self._turn}, first)
+
+    def _read_reports(self) -> None:
+        if self._learners.rank == self._learners.training()[0]:
+            for sender, report in iter(self._mailbox.receive, None):
+                self._last_reports[sender] = report["turn"]
+
+    def _warn_if_all_wait(self) -> None:
+        self._read_reports()
+        others = self._learners.training()[1:]
+        if not others or any(self._last_reports.get(k) != self._turn for k in others):
+            return
+        if not self._has_warned and self._learners.whereabouts.of_job.rank == 0:  # each rank of a learner gets here
+            log.warning(self._hint)
+        self._has_warned = True
+        self._hint = ""
+
+    def close(self) -> None:
+        self._mailbox.close()
+
+
+def _describe_wait(times: Sequence[ExchangeTimes], exchange: Exchange, ratio: float | None, overlaps: bool) -> str:
+    """Return the hint for this learner, or "" if it has not waited long."""
+    first, *rest = times
+    period = rest[-1].arrived.seconds_since(first.arrived) / len(rest)
+    waits = sorted(each.arrived.seconds_since(each.awaited) for each in rest)
+    wait = fmean(waits[:-1])  # the longest may be for a partner's evaluation or checkpoint
+    if wait < max(LONG_WAIT * period, MIN_WAIT_SECONDS) or exchange.parameters.nbytes < MIN_BYTES:
+        return ""
+
+    hidden = fmean(each.awaited.seconds_since(each.sent) for each in rest)
+    available = hidden if overlaps else period - wait
+    of_copies = shares_of(exchange.topology) * 4 / exchange.codec.dtype.itemsize
+    present = max(ratio, LADDER[0]) if ratio else of_copies
+    needed = present * (hidden + wait) / max(available, 1e-6)
+    remedy = f"compression={_round_up(needed):g} would fit, unless the link's latency is the cause"
+    if needed > LADDER[-1]:
+        remedy = f"not even compression={LADDER[-1]:g} would fit, so also use a larger batch or local_steps"
+    return f"all learners keep waiting for their link, {wait:.2g} s of every {period:.2g} s: {remedy}"

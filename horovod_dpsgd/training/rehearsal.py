@@ -1,0 +1,67 @@
+"""Time the forward and backward passes of a step before it is taken, and leave no trace of them.
+
+They use the step's own batch, so no other data are read. The run then trains exactly like one that was not timed.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.algorithms.averaging import restored
+from horovod_dpsgd.pytorch.batches import Batch, cloned
+from horovod_dpsgd.pytorch.tensors import is_wrapper
+from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.startup import random_state
+
+MAX_REPEATS = 5
+ENOUGH_SECONDS = 2.0
+PLAIN = (type(None), int, float, Tensor)  # attributes in which a loss or a layer may count or remember something
+
+
+def step_seconds(state: RunState, backward: Callable[[list[Batch]], object], micro_batches: list[Batch]) -> float:
+    """Return how long the slowest rank takes for `backward(micro_batches)`. Collective."""
+
+    def timed(batches: list[Batch]) -> float:
+        copies = list(map(cloned, batches))  # a loss may change its batch in place
+        state.model.zero_grad()
+        start = _now(state.recipe.device)
+        backward(copies)
+        return float(max(state.learners.gather(_now(state.recipe.device) - start, "the timing of a step")))
+
+    with _without_trace(state):
+        timed(micro_batches[:1])  # the first pass compiles, allocates and chooses kernels
+        times: list[float] = []
+        # Micro-batches of other shapes are compiled in the first of these
+        least_repeats = 2 if state.recipe.compile else 1
+        while len(times) < least_repeats or (len(times) < MAX_REPEATS and sum(times) < ENOUGH_SECONDS):
+            times.append(timed(micro_batches))
+    state.model.zero_grad()
+    return min(times)
+
+
+def _now(device: str) -> float:
+    if device == "cuda":
+        torch.cuda.synchronize()
+    return time.perf_counter()
+
+
+@contextmanager
+def _without_trace(state: RunState) -> Iterator[None]:
+    """After the block, restore random generators, the model's tensors, and plain attributes of the task and layers."""
+    model = state.model
+    tensors = list(model.buffers())
+    # A layer may write to its own weights. Pretrained networks are not known to, and a copy of theirs may not fit
+    if not (state.task.pretrained or state.recipe.shard_model):
+        tensors += model.parameters()
+    namespaces = [vars(state.task)]
+    for module in model.modules():
+        namespaces += [vars(module), module._buffers]
+    saved = [{key: value for key, value in names.items() if isinstance(value, PLAIN)} for names in namespaces]
+
+    with random_state.preserved(state.task, *model.modules()), restored(t for t in tensors if not is_wrapper(t)):
+        yield
+    for names, values in zip(namespaces, saved, strict=True):
+        names.update(values)

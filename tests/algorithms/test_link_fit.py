@@ -1,0 +1,94 @@
+"""The compression that fits a link, on simulated links and a virtual clock."""
+
+from types import SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+
+from horovod_dpsgd.algorithms import link_fit
+from horovod_dpsgd.gossip.exchange import ExchangeTimes
+from horovod_dpsgd.gossip.transports import link_trial
+from horovod_dpsgd.gossip.transports.link_trial import Link
+from horovod_dpsgd.pytorch import timeline
+from horovod_dpsgd.topology import Matching
+
+
+@pytest.mark.parametrize(
+    ("link", "nbytes", "expected"),
+    [
+        (Link(0, 1.25e9), 27e9, 128),  # 7B at 10 Gbit/s
+        (Link(0, 1.25e9), 80e6, 7),  # its adapter
+        (Link(0, 1e6), 3.1e6, 16),
+        (Link(0, 1e6), 3.3e6, 32),
+        (Link(0.15, 1e6), 3.1e6, 64),
+        (Link(0.4, 1e9), 80e6, 7),  # no compression would help
+        (Link(0, 1e6), 27e9, 256),
+    ],
+)
+def test_the_least_compression_that_fits_a_step(link, nbytes, expected):
+    assert link_fit.least_compression(link, nbytes, seconds=0.2) == expected
+
+
+@pytest.mark.parametrize("link", [Link(1e-3, 4e4), Link(0.1, 4e5), Link(1e-4, 1e10)])
+@pytest.mark.parametrize("burst", [0, 2**17])
+def test_a_link_is_measured_in_seconds_whatever_its_burst(link, burst):
+    times = []
+
+    def seconds_for(nbytes):
+        nonlocal burst
+        free = min(burst, nbytes)
+        burst -= free
+        times.append(link.seconds(nbytes - free))
+        return times[-1]
+
+    assert link_trial.probe(seconds_for, 2**25).bytes_per_second == pytest.approx(link.bytes_per_second, rel=0.02)
+    assert sum(times) < 8
+
+
+def hints(monkeypatch, caplog, waits, ratio):
+    """Learners compute for a second in each step, and then wait for `waits[rank](step)` seconds."""
+    reports = []
+    mailbox = SimpleNamespace(send=lambda thing, _: reports.append((1, thing)))
+    mailbox.receive = lambda: reports.pop() if reports else None
+
+    def moment(seconds):
+        monkeypatch.setattr(timeline, "time", SimpleNamespace(perf_counter=lambda: seconds))
+        return timeline.Moment(None)
+
+    learners = []
+    for rank, wait in enumerate(waits):
+        times = []
+        now = 0
+        for step in range(link_fit.TIMED):
+            times.append(ExchangeTimes(moment(now), moment(now + 1), moment(now + 1 + wait(step))))
+            now += 1 + wait(step)
+        group = mock.Mock(rank=rank, training=lambda: range(2), mailbox=lambda *_: mailbox)
+        group.whereabouts.of_job.rank = rank
+        exchange = mock.Mock(topology=Matching(2), time_next=mock.Mock(return_value=times))
+        exchange.parameters.nbytes = 10**6
+        exchange.codec.dtype = torch.uint8 if ratio else torch.float32
+        learners.append((link_fit.SlowLinkHint(group), exchange))
+    for step in range(3 * link_fit.TIMED_EVERY):
+        for hint, exchange in learners:
+            exchange.step = step
+            hint.end_step(exchange, ratio, overlaps=True)
+    return caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("ratio", "wait", "expected"),
+    [(16, 2.5, ": compression=64 would"), (None, 9, ": compression=16 would"), (64, 9, "not even compression=256")],
+)
+def test_learners_that_keep_waiting_are_told_once_what_would_fit(monkeypatch, caplog, ratio, wait, expected):
+    (message,) = hints(monkeypatch, caplog, [lambda _: wait] * 2, ratio)
+    assert expected in message
+
+
+@pytest.mark.parametrize(
+    "waits",
+    [(lambda _: 3, lambda _: 0), (lambda _: 0, lambda _: 3), [lambda step: 60 * (step == 5)] * 2],
+    ids=["a straggler", "the first is a straggler", "one long pause"],
+)
+def test_other_waits_are_not_blamed_on_the_link(monkeypatch, caplog, waits):
+    assert not hints(monkeypatch, caplog, waits, 16)

@@ -1,0 +1,70 @@
+"""A run fits its compression to its link, sends little besides its steps, and outlasts slow transfers."""
+
+import json
+import re
+import shutil
+
+import pytest
+import yaml
+from conftest import HUNG, REPOSITORY, find_program
+from support.hosts import mpirun_hosts
+
+from benchmarks.measurements.harness.mpi import mpirun_on
+from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
+
+pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
+MODEL_BYTES = 4e6
+THEN_COUNT = ["sh", "-c", '"$@" && grep eth0: /proc/net/dev', "sh"]
+MEASURED = r"carries [\d.,]+ Mbit/s and a step computes for \S+ s, .* \(--set compression=(\d+) pins it\)"
+
+
+@pytest.fixture
+def train(loaded_python, tmp_path):
+    def job(name, options="", variables="", hosts=2):
+        """Returns the result, with the output and with the models that the first host has sent."""
+        launch = mpirun_on(",".join(f"host{number + 1}:2" for number in range(hosts)), 2 * hosts)
+        program = ["env", *variables.split(), loaded_python, str(find_program("counting_task.py")), *options.split()]
+        done = run_on_host1([*THEN_COUNT, *launch, *program, f"--output={tmp_path / name}"], HUNG, hosts=hosts)
+        assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+        result = json.loads((tmp_path / name / "result.json").read_text())
+        assert yaml.safe_load((tmp_path / name / "config.yaml").read_text()) == result["config"]
+        sent = int(done.stdout.split("eth0:")[-1].split()[8])
+        return result | {"output": done.stdout + done.stderr, "models": sent / MODEL_BYTES}
+
+    return job
+
+
+def outcome(result):
+    return result["heldout"], result["consensus_distance"]
+
+
+def test_a_run_that_has_measured_equals_one_with_the_printed_option(train):
+    measured = train("measured", variables="FITS=256 TASK_REMEMBERS=1")
+    pinned = train("pinned", "--set compression=256", "TASK_REMEMBERS=1")
+    assert re.findall(MEASURED, measured["output"]) == ["256"]
+    assert not re.search(MEASURED, pinned["output"])
+    assert outcome(measured) == outcome(pinned)
+    assert pinned["models"] < 0.4, "its steps, one coded mean and a sample"
+
+
+def test_a_run_chooses_again_when_it_gets_more_hosts_and_then_resumes_exactly(train, tmp_path):
+    assert train("run", "--max-steps 2", hosts=1)["config"]["compression"] == "none"
+    shutil.copytree(tmp_path / "run", tmp_path / "pinned")
+    pinned = train("pinned", "--resume --resume-average --max-steps 4 --set compression=256")
+    assert (pinned["ranks_per_learner"], pinned["config"]["auto_keys"]) == (2, ["ranks_per_learner"])
+    assert pinned["models"] < 0.4, "the mean of the checkpoint does not cross the link"
+
+    grown = train("run", "--resume --resume-average --max-steps 9 --set checkpoint_every=6", "FITS=7", hosts=4)
+    assert re.findall(MEASURED, grown["output"]) == ["7"]
+    assert "topology doubling of 2 ranks each by one-sided MPI" in grown["output"]
+    shutil.rmtree(tmp_path / "run/checkpoints/step-00000009")
+    resumed = train("run", "--resume", "FITS=256", hosts=4)
+    assert "resuming after step 6;" in resumed["output"]
+    assert outcome(resumed) == outcome(grown)
+
+
+def test_a_broadcast_crosses_the_link_once_and_may_outlast_the_stall_timeout(loaded_python):
+    program = str(REPOSITORY / "tests/two_hosts/slow_broadcast.py")
+    done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, program], HUNG, rate="2mbit")
+    assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
+    assert 1 <= float(re.search(r"sent (\S+) copies", done.stdout)[1]) < 1.5
