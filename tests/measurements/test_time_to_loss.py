@@ -7,12 +7,12 @@ from dataclasses import replace
 import pytest
 
 from benchmarks.measurements.time_to_loss.report import Comparison
-from benchmarks.measurements.time_to_loss.steps import BASELINE, search
+from benchmarks.measurements.time_to_loss.steps import BASELINE, multiple_of_steps, search
 from benchmarks.measurements.time_to_loss.times import Method, read_step_times
 from horovod_dpsgd.errors import UserError
 
 HOROVOD = [Method([1.0]), Method([0.6], batch=2), Method([0.3], batch=8)]
-DPSGD = {2: Method([1.1], compression=16), 8: Method([1.5], compression=16)}
+DPSGD = [Method([1.1], compression=16), Method([1.5], compression=64)]
 
 
 def loss(run):
@@ -34,18 +34,23 @@ def test_a_method_that_does_not_reach_the_target_gets_no_figure():
 
 def test_horovod_takes_its_best_batch_for_each_link():
     comparison = Comparison(HOROVOD, DPSGD, {1: {"host-16": [1.05]}})
-    assert comparison.ratios(1, 2, {}) == pytest.approx([1.1 * 1.05])
-    assert comparison.ratios(4, 2, {}) == pytest.approx([1.1 * 1.05 / (0.6 * (2 / 3 + 2))])
-    assert comparison.ratios(32, 8, {}) == pytest.approx([1.5 * 2.05 / (0.3 * (8 / 3 + 28))])
-    assert comparison.break_even(2) == pytest.approx(2 * (1.1 * 1.05 - 1 / 3), rel=0.02)
+    assert comparison.ratios(1, {}) == pytest.approx([1.1 * 1.05])
+    assert comparison.ratios(4, {}) == pytest.approx([1.1 * 1.05 / (0.6 * (2 / 3 + 2))])
+    assert comparison.ratios(32, {}) == pytest.approx([1.5 * 1.05 / (0.3 * (8 / 3 + 16))])
+    assert comparison.ratios(128, {}) == pytest.approx([1.5 * 2.05 / (0.3 * (8 / 3 + 64))])
+    assert comparison.break_even() == pytest.approx(2 * (1.1 * 1.05 - 1 / 3), rel=0.02)
 
 
-def test_measured_steps_replace_calculated_ones_on_two_hosts_only(tmp_path):
+def test_measured_steps_replace_calculated_ones(tmp_path):
     path = tmp_path / "step-time.jsonl"
     with path.open("w") as file:
         for method, seconds in {"host-16": 3.6, "horovod-fp16-x2": 9}.items():
             line = {"method": method, "link": "2807kbit", "computation": 3, "turns": [{"seconds": seconds}]}
             print(json.dumps(line), file=file)
-    two, eight = Comparison(HOROVOD, DPSGD, read_step_times(path)).table().strip().splitlines()[2:]
-    assert two.replace("|", " ").split() == ["2", "4", "2x", "3.00", "1.80", "1.20", "1.32", "0.73"]
-    assert eight.count("calculated") == 2
+    (row,) = Comparison(HOROVOD, DPSGD, read_step_times(path)).table().strip().splitlines()[2:]
+    assert row.replace("|", " ").split() == ["4", "2x", "3.00", "1.80", "16", "1.20", "1.32", "0.73"]
+
+
+def test_a_loss_is_converted_to_steps_by_two_runs_of_ssgd():
+    losses = [loss(replace(BASELINE, steps=steps)) for steps in (320, 400, 200)]
+    assert multiple_of_steps(*losses, length_ratio=2) == pytest.approx(400 / 320)

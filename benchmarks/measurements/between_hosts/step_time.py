@@ -23,6 +23,7 @@ from torch import Tensor, nn
 import horovod_dpsgd as dpsgd
 from benchmarks.measurements.harness.measure import bytes_sent
 from benchmarks.measurements.harness.store import ResultStore
+from horovod_dpsgd.algorithms.link_fit import LADDER
 from horovod_dpsgd.job import process_group
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
@@ -37,9 +38,7 @@ DPSGD_OPTIONS: dict[str, dict[str, Any]] = {
     "host-as-learner": {"ranks_per_learner": "host"},
     "hierarchical": {"topology": "hierarchical", "ranks_per_learner": 1},
     "auto": {"topology": "auto"},
-    "host-8": {"ranks_per_learner": "host", "compression": 8},
-    "host-16": {"ranks_per_learner": "host", "compression": 16},
-    "host-32": {"ranks_per_learner": "host", "compression": 32},
+    **{f"host-{n:g}": {"ranks_per_learner": "host", "compression": n} for n in (8, *LADDER)},
 }
 HOROVOD_FP16 = {f"horovod-fp16-x{multiple}": multiple for multiple in (1, 2, 4, 8)}  # with a multiple of the batch
 METHODS = ("horovod", *HOROVOD_FP16, "ddp", *DPSGD_OPTIONS)

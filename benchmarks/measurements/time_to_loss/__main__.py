@@ -1,4 +1,4 @@
-"""Compare the time in which DPSGD and a tuned Horovod reach the same loss.
+"""Compare the time in which DPSGD and a tuned Horovod reach the same loss, on two hosts.
 
     python -m benchmarks.measurements.time_to_loss NOVELS --output results/time-to-loss
 
@@ -12,11 +12,10 @@ from pathlib import Path
 import torch
 
 from benchmarks.measurements.step_quality.results import Results
-from benchmarks.measurements.step_quality.tuning import Loss, descend
+from benchmarks.measurements.step_quality.tuning import Loss
 from benchmarks.measurements.time_to_loss.report import Comparison
-from benchmarks.measurements.time_to_loss.steps import BASELINE, GRIDS, Steps, search
-from benchmarks.measurements.time_to_loss.times import Method, read_step_times
-from horovod_dpsgd.algorithms.auto_topology import HOST_COMPRESSION
+from benchmarks.measurements.time_to_loss.steps import BASELINE, Steps, search
+from benchmarks.measurements.time_to_loss.times import HOSTS, Method, read_step_times
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.report.table import markdown, median_and_range
@@ -24,37 +23,33 @@ from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_us
 
 PROGRAM = "python -m benchmarks.measurements.time_to_loss"
 # The lengths at which the methods are tuned, which are guesses of the steps that they need
-HOROVOD_STEPS = {2: 240, 4: 170, 8: 130}  # by the multiple of the batch
-DPSGD_STEPS = {2: 400, 8: 560}  # by the number of hosts
+HOROVOD_STEPS = {1: 400, 2: 240, 4: 170, 8: 130}  # by the multiple of the batch
+DPSGD_STEPS = 400
 TUNED_COMPRESSION = 16  # the other values take its settings
-COMPRESSIONS = {2: (8, 16, 32), 8: (8, 16)}  # by the number of hosts
+COMPRESSIONS = (7, 16, 32, 64)
 
 
-def find_steps(seeds: int, loss: Loss) -> tuple[list[Method], dict[int, Method]]:
-    """Print the steps of all methods. Return Horovod with each batch, and the choice of `auto` by the hosts."""
+def find_steps(seeds: int, loss: Loss) -> tuple[list[Method], list[Method]]:
+    """Print the steps of all methods. Return Horovod with each batch, and DPSGD with each compression."""
     rows = []
 
     def measure(name: str, found: Steps) -> list[float]:
         multiples = [steps / BASELINE.steps for steps in found.by_seed(seeds, loss)]
-        settings = f"lr {found.run.lr}, beta_2 {found.run.beta_2}"
+        settings = f"lr {found.run.lr}, betas {found.run.beta_1} and {found.run.beta_2}"
         rows.append([name, str(found.run.batch), settings, median_and_range(multiples, 2)])
         return multiples
 
-    baseline = Steps(descend(BASELINE, GRIDS, loss), slope=-1)  # it ends at the target, so no slope is used
-    horovod = [Method(measure("Horovod", baseline))]
+    dpsgd = []
+    guess = replace(BASELINE, method="compressed", learners=HOSTS, compression=TUNED_COMPRESSION, steps=DPSGD_STEPS)
+    tuned = search(guess, loss)
+    for compression in COMPRESSIONS:
+        found = Steps(replace(tuned.run, compression=compression), tuned.slope)
+        dpsgd.append(Method(measure(f"DPSGD, compression={compression}", found), compression=compression))
+
+    horovod = []
     for multiple, steps in HOROVOD_STEPS.items():
         found = search(replace(BASELINE, batch=multiple * BASELINE.batch, steps=steps), loss)
         horovod.append(Method(measure("Horovod", found), batch=multiple))
-
-    dpsgd = {}
-    for hosts, steps in DPSGD_STEPS.items():
-        guess = replace(BASELINE, method="compressed", learners=hosts, compression=TUNED_COMPRESSION, steps=steps)
-        tuned = search(guess, loss)
-        for compression in COMPRESSIONS[hosts]:
-            found = Steps(replace(tuned.run, compression=compression), tuned.slope)
-            multiples = measure(f"DPSGD, {hosts} hosts, compression={compression}", found)
-            if compression == HOST_COMPRESSION:
-                dpsgd[hosts] = Method(multiples, compression=compression)
     print(markdown(["Method", "Batch", "Settings", f"Steps over {BASELINE.steps}"], rows))
     return horovod, dpsgd
 
@@ -70,7 +65,7 @@ def main() -> None:
 
     path = args.output / "step-time.jsonl"
     measured = read_step_times(path)
-    chosen = Method([], compression=HOST_COMPRESSION).name
+    chosen = Method([], compression=COMPRESSIONS[0]).name
     if not measured or chosen not in measured[min(measured)]:
         raise UserError(f"{path} lacks the step times of {chosen}: results/time-to-loss has the commands")
 
@@ -78,8 +73,7 @@ def main() -> None:
     results = Results(args.text, args.output / "steps.jsonl", args.reuse_older)
     comparison = Comparison(*find_steps(args.seeds, results.loss), measured)
     print(comparison.table())
-    for hosts in comparison.dpsgd:
-        print(f"On {hosts} hosts DPSGD is sooner if a model takes {comparison.break_even(hosts):.1f} steps to send")
+    print(f"DPSGD is sooner if a model takes {comparison.break_even():.1f} steps to send")
     figures.save(comparison.figure(), args.output / "time-to-loss.png")
 
 

@@ -15,6 +15,7 @@ from horovod_dpsgd.errors import UserError
 # Once it is tuned, its loss is the target
 BASELINE = RunSettings("ddp", learners=1, width=32, batch=128, steps=400, seed=0, lr=0.016, beta_2=0.95)
 GRIDS = {"lr": (0.004, 0.008, 0.016, 0.032, 0.064), "beta_2": (0.95, 0.99)}
+BETA_1_GRID = {"beta_1": (0.8, 0.9)}  # for the methods. The target keeps the usual 0.9
 LENGTH_RATIO = 1.3  # of two neighbouring runs. The losses of closer ones would differ mostly by chance
 MAX_LENGTHS = 5
 
@@ -50,7 +51,7 @@ def search(guess: RunSettings, loss: Loss) -> Steps:
         UserError: If no length near the guess reaches the target.
     """
     target = loss(descend(BASELINE, GRIDS, loss))
-    run = descend(guess, GRIDS, loss)
+    run = descend(guess, GRIDS | BETA_1_GRID, loss)
     is_too_short = loss(run) > target
     ratio = LENGTH_RATIO if is_too_short else 1 / LENGTH_RATIO
     for _ in range(MAX_LENGTHS):

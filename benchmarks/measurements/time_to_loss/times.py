@@ -13,6 +13,7 @@ from benchmarks.measurements.between_hosts.step_time import LAYERS, WIDTH
 from benchmarks.measurements.harness import store
 from horovod_dpsgd.errors import UserError
 
+HOSTS = 2
 MODEL_KILOBITS = 32 * LAYERS * (WIDTH + 1) * WIDTH / 1000  # of the model that `step_time` sends
 FORWARD_SHARE = 1 / 3  # of the computation. An all-reduce can overlap only with the rest
 
@@ -38,11 +39,11 @@ class Method(NamedTuple):
             return f"host-{self.compression:g}"
         return f"horovod-fp16-x{self.batch}"
 
-    def calculated_step(self, slowness: float, hosts: int, overhead: float) -> float:
+    def calculated_step(self, slowness: float, overhead: float) -> float:
         """Return the time of a step. Only DPSGD is charged the `overhead` of averaging and updating on a host."""
         if self.compression:
             return max(self.batch, slowness / self.compression) + overhead
-        models_sent = (hosts - 1) / hosts  # a ring all-reduce sends twice that, and fp16 halves it
+        models_sent = (HOSTS - 1) / HOSTS  # a ring all-reduce sends twice that, and fp16 halves it
         forward = FORWARD_SHARE * self.batch
         return forward + max(self.batch - forward, slowness * models_sent)
 
@@ -60,14 +61,14 @@ class Timed(NamedTuple):
         return [steps * self.step for steps in self.method.steps]
 
 
-def fastest(methods: Sequence[Method], slowness: float, hosts: int, overhead: float, measured: StepTimes) -> Timed:
+def fastest(methods: Sequence[Method], slowness: float, overhead: float, measured: StepTimes) -> Timed:
     """Return the method that reaches the target first. One without a measured step gets a calculated one."""
     candidates = []
     for method in methods:
         if method.name in measured:
             candidates.append(Timed(method, median(measured[method.name]), is_measured=True))
         else:
-            candidates.append(Timed(method, method.calculated_step(slowness, hosts, overhead), is_measured=False))
+            candidates.append(Timed(method, method.calculated_step(slowness, overhead), is_measured=False))
     return min(candidates, key=lambda candidate: median(candidate.times))
 
 
@@ -79,7 +80,7 @@ def read_step_times(path: Path) -> dict[float, StepTimes]:
         if not rate.isdigit():
             raise UserError(f"{path} has the link {line['link']!r}: give step_time a rate such as --link 2800kbit")
         computation = line["computation"]
-        slowness = round(MODEL_KILOBITS / int(rate) / computation, 1)
+        slowness = float(f"{MODEL_KILOBITS / int(rate) / computation:.2g}")
         turns = by_slowness.setdefault(slowness, {}).setdefault(line["method"], [])
         turns.extend(turn["seconds"] / computation for turn in line["turns"])
     return by_slowness
