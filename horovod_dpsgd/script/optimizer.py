@@ -66,9 +66,9 @@ class DecentralizedOptimizer(Wrapper):
             which `step()` then steps in turn. Only their parameters are exchanged.
         model: The model, with or without `DistributedDataParallel`, and already on its device.
         topology: Who averages with whom: `"matching"` (one random partner per step), `"ring"`, `"random-ring"`,
-            `"exponential"`, `"complete"`, `"hierarchical"`, or a `Topology`. `"auto"` is `"hierarchical"` with
-            `compression=4` for a million weights or more on several hosts with several learners each. Otherwise, or if
-            another argument rules that out, it is `"matching"`.
+            `"exponential"`, `"doubling"`, `"complete"`, `"hierarchical"`, or a `Topology`. `"auto"` is `"hierarchical"`
+            with `compression=4` for a million weights or more on several hosts with several learners each. Otherwise,
+            or if another argument rules that out, it is `"matching"`.
         seed: The seed of a random topology. It must be the same on all learners.
         stall_timeout: Abort the job if a learner waits this many seconds for another (default: 300). 0 waits forever.
         compression: A number N, such as 64, makes each exchange send at most 1/N of the weights' float32 size. With

@@ -57,7 +57,7 @@ def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
 
 def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
     """Upgrade a recipe that has the key `format`."""
-    steps = {
+    steps: dict[int, Callable[[Keys], Keys]] = {
         2: _recipe_to_2,
         9: _recipe_to_9,
         11: _recipe_to_11,
