@@ -51,7 +51,9 @@ class DPSGD(Decentralized):
         super().__init__(optimizer, model, learners, settings, replica)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
         self.outer = OuterUpdate(settings.outer, self.parameters) if settings.outer else None
-        self._link_hint = SlowLinkHint(self.counterparts) if SlowLinkHint.can_help(self.exchange, settings) else None
+        self._link_hint: SlowLinkHint | None = None
+        if SlowLinkHint.can_help(self.exchange, settings):
+            self._link_hint = SlowLinkHint(self.counterparts, shares_link=self.replica.size > 1)
 
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings

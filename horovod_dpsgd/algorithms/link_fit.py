@@ -1,8 +1,9 @@
 """Find the compression whose message a link carries within a step, and name it if learners keep waiting for theirs."""
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterable
 from dataclasses import replace
+from itertools import pairwise
 from statistics import fmean
 
 from horovod_dpsgd.algorithms.base import Settings
@@ -42,10 +43,12 @@ class SlowLinkHint:
 
     Args:
         learners: One rank of each learner.
+        shares_link: Whether this learner has other ranks, which send at the same time.
     """
 
-    def __init__(self, learners: Learners) -> None:
+    def __init__(self, learners: Learners, shares_link: bool = False) -> None:
         self._learners = learners
+        self._shares_link = shares_link
         self._mailbox = learners.mailbox("slow link", {"turn": int})
         self._turn = -1  # the last stretch of TIMED_EVERY exchanges in which some were timed
         self._times: list[ExchangeTimes] = []
@@ -74,10 +77,30 @@ class SlowLinkHint:
             self._times = exchange.time_next(TIMED)
             self._read_reports()  # or they would pile up at a learner that never waits
         if len(self._times) == TIMED and self._times[-1].arrived.has_passed():
-            self._report(_describe_wait(self._times, exchange, ratio, overlaps))
+            self._report(self._describe_wait(exchange, ratio, overlaps))
             self._times = []
         if self._hint:
             self._warn_if_all_wait()
+
+    def _describe_wait(self, exchange: Exchange, ratio: float | None, overlaps: bool) -> str:
+        """Return the hint for this learner, or "" if it has not waited long."""
+        period = _usual(later.arrived.seconds_since(each.arrived) for each, later in pairwise(self._times))
+        wait = _usual(each.arrived.seconds_since(each.awaited) for each in self._times)
+        hidden = _usual(each.awaited.seconds_since(each.sent) for each in self._times)
+        if wait < max(LONG_WAIT * period, MIN_WAIT_SECONDS) or exchange.parameters.nbytes < MIN_BYTES:
+            return ""
+
+        transfer = hidden + wait
+        if self._shares_link and overlaps and exchange.topology.local_steps == 1:
+            transfer = period  # the other ranks' messages may arrive later, and this rank then waits for those ranks
+        available = hidden if overlaps else period - wait
+        of_copies = shares_of(exchange.topology) * 4 / exchange.codec.dtype.itemsize
+        present = max(ratio, LADDER[0]) if ratio else of_copies
+        needed = present * transfer / max(available, 1e-6)
+        remedy = f"compression={_round_up(needed):g} would fit, unless the link's latency is the cause"
+        if needed > LADDER[-1]:
+            remedy = f"not even compression={LADDER[-1]:g} would fit, so also use a larger batch or local_steps"
+        return f"all learners keep waiting for their link, at least {wait:.2g} s of every {period:.2g} s: {remedy}"
 
     def _report(self, hint: str) -> None:
         first = self._learners.training()[0]
@@ -105,21 +128,6 @@ class SlowLinkHint:
         self._mailbox.close()
 
 
-def _describe_wait(times: Sequence[ExchangeTimes], exchange: Exchange, ratio: float | None, overlaps: bool) -> str:
-    """Return the hint for this learner, or "" if it has not waited long."""
-    first, *rest = times
-    period = rest[-1].arrived.seconds_since(first.arrived) / len(rest)
-    waits = sorted(each.arrived.seconds_since(each.awaited) for each in rest)
-    wait = fmean(waits[:-1])  # the longest may be for a partner's evaluation or checkpoint
-    if wait < max(LONG_WAIT * period, MIN_WAIT_SECONDS) or exchange.parameters.nbytes < MIN_BYTES:
-        return ""
-
-    hidden = fmean(each.awaited.seconds_since(each.sent) for each in rest)
-    available = hidden if overlaps else period - wait
-    of_copies = shares_of(exchange.topology) * 4 / exchange.codec.dtype.itemsize
-    present = max(ratio, LADDER[0]) if ratio else of_copies
-    needed = present * (hidden + wait) / max(available, 1e-6)
-    remedy = f"compression={_round_up(needed):g} would fit, unless the link's latency is the cause"
-    if needed > LADDER[-1]:
-        remedy = f"not even compression={LADDER[-1]:g} would fit, so also use a larger batch or local_steps"
-    return f"all learners keep waiting for their link, {wait:.2g} s of every {period:.2g} s: {remedy}"
+def _usual(seconds: Iterable[float]) -> float:
+    """Return the mean without the longest time, which may include an evaluation or a checkpoint."""
+    return fmean(sorted(seconds)[:-1])
