@@ -9,6 +9,8 @@ from horovod_dpsgd.training.config.from_recipe import make_settings
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
+RISKY_COMPRESSION = 64  # for more than two learners: see results/time-to-loss
+
 
 def fit(state: RunState, algorithm: DPSGD, step_seconds: float) -> None:
     """Measure the link, give the algorithm the compression that fits, and store and print that. Collective."""
@@ -33,3 +35,8 @@ def fit(state: RunState, algorithm: DPSGD, step_seconds: float) -> None:
         f"topology auto has chosen {recipe.topology} with compression={compression:g}, whose messages take "
         f"{link.seconds(nbytes / compression):.3g} s (--set compression={compression:g} pins it)"
     )
+    if learners.size > 2 and compression >= RISKY_COMPRESSION:
+        state.log.say(
+            f"warning: with so much compression, {learners.size} learners can end at a far higher loss than SSGD: use "
+            "a larger --batch-size, which gives the link more time, or --set compression=16 and wait for the link"
+        )

@@ -15,17 +15,17 @@ def test_buckets_hold_every_parameter_once_in_backward_order():
 
 
 def test_quick_two_learners_match_equation_2(mpirun):
-    assert mpirun(2, find_program("dpsgd_matches_reference.py"), "--nodes", "01", "00").stdout.count("equal") == 16
+    assert mpirun(2, find_program("dpsgd_matches_reference.py"), "--nodes", "01", "00").stdout.count("equal") == 18
 
 
 @placements
 def test_dpsgd_matches_equation_2(mpirun, placements):
     done = mpirun(len(placements[0]), find_program("dpsgd_matches_reference.py"), "--nodes", *placements)
-    assert done.stdout.count("equal") == 8 * len(placements)
+    assert done.stdout.count("equal") == 9 * len(placements)
 
 
 def test_dpsgd_matches_equation_2_without_mpi(torchrun):
-    assert torchrun(3, find_program("dpsgd_matches_reference.py")).stdout.count("equal") == 8
+    assert torchrun(3, find_program("dpsgd_matches_reference.py")).stdout.count("equal") == 9
 
 
 def test_variants_of_dpsgd_match_their_equations(mpirun):

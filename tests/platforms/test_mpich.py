@@ -93,7 +93,7 @@ def test_sigterm_to_mpirun_saves_and_ends(tmp_path):
 @pytest.mark.parametrize(
     ("program", "verdict", "times"),
     [
-        slow(["dpsgd_matches_reference.py"], "equal", 8),
+        slow(["dpsgd_matches_reference.py"], "equal", 9),
         (["no_torn_reads.py", "60", "random-ring", "500003"], "one-sided MPI, none torn or stale", 1),
         slow(["transports_agree.py"], "the transports agree", 1),
     ],

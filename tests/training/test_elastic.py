@@ -78,7 +78,7 @@ def test_the_survivors_evaluate_a_dead_learners_shard_and_continue_its_log(elast
 
 
 def test_a_learner_that_never_came_is_not_counted_also_after_a_resume(elastic, tmp_path):
-    for more in [], ["--resume", "--max-steps=30"]:
+    for more in [], ["--resume", "--max-steps=30", "--set=compression=16"]:
         elastic(f"--learners=1 --places=2 --meet={free_address()}", TRAIN, *SHORT, *more, "--output", tmp_path)
     result = runs.load(tmp_path).result
     assert (result["learners"], result["samples"], result["missing"][0]["steps"]) == (1, 30 * 24, 30)

@@ -41,7 +41,7 @@ def test_dpsgd_between_hosts_matches_equation_2(loaded_python):
     program = str(find_program("dpsgd_matches_reference.py"))
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, program], timeout=HUNG)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
-    assert done.stdout.count("equal") == 8
+    assert done.stdout.count("equal") == 9
 
 
 def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):

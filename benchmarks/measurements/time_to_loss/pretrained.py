@@ -112,7 +112,8 @@ def main() -> None:
         run = replace(baseline, topology=topology, compression=compression)
         method = f"{experiment.hosts} hosts, {topology}, N = {compression}"
         multiple = multiple_of_steps(loss(run), loss(baseline), loss(shorter), STEPS / SHORTER_STEPS)
-        rows.append([method, f"{run.lr:g}", str(run.steps), f"{loss(run):.4f}", f"{multiple:.2f}"])
+        cell = f"{multiple:.2f}" if loss(run) <= loss(shorter) else f"over {STEPS / SHORTER_STEPS:.2f}"
+        rows.append([method, f"{run.lr:g}", str(run.steps), f"{loss(run):.4f}", cell])
     print(markdown(["Method", "Learning rate", "Steps", "Held-out loss", "Steps over SSGD's"], rows))
 
 
