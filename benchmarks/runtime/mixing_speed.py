@@ -19,10 +19,12 @@ import math
 import numpy as np
 
 from horovod_dpsgd import topology as topologies
-from horovod_dpsgd.topology import Complete, Exponential, Hierarchical, Matching, RandomRing, Ring, Topology
+from horovod_dpsgd.topology import Complete, Doubling, Exponential, Hierarchical, Matching, RandomRing, Ring, Topology
 
 EXACT_UP_TO = 256  # learners; without a closed form, matrices are computed up to this number
-CLOSED_FORMS = tuple(topology.name for topology in (Matching, Ring, RandomRing, Complete, Exponential, Hierarchical))
+CLOSED_FORMS = tuple(
+    topology.name for topology in (Matching, Ring, RandomRing, Complete, Exponential, Doubling, Hierarchical)
+)
 
 
 def missing(name: str, n: int, per_node: int) -> str | None:
@@ -47,6 +49,9 @@ def contraction(name: str, n: int, per_node: int = 1) -> float:
         return float(eigenvalues.max(initial=0.0))
     if name == Exponential.name and n & (n - 1) == 0:
         return 1 - 1 / math.log2(n)  # a step removes the differences along one of log2(n) dimensions
+    if name == Doubling.name:
+        alignment = np.abs(np.exp(2j * _doubling_angles(n)).mean(axis=0))
+        return float(((1 + alignment) / 2).max(initial=0.0))
     return _create(name, n, per_node).consensus_contraction()
 
 
@@ -67,7 +72,31 @@ def spread(name: str, n: int, per_node: int = 1) -> float:
     if name == Exponential.name and n & (n - 1) == 0:
         # mixing halves a step's noise until it is gone
         return sum(2.0**-age - 1 / n for age in range(n.bit_length() - 1))
+    if name == Doubling.name:
+        return _doubling_spread(n)
     return simulated_spread(_create(name, n, per_node))
+
+
+def _doubling_angles(n: int) -> np.ndarray:
+    """Return the angles [period, frequencies] of the lines onto which the steps of `doubling` project.
+
+    A step averages the ring of learners with its mirror image. Of each frequency's sine and cosine, it keeps one line.
+    """
+    doubling = Doubling(n)
+    distances = [max(doubling.row(step, 0)) for step in range(doubling.period)]
+    return np.pi / n * np.outer(distances, np.arange(1, (n + 1) // 2))
+
+
+def _doubling_spread(n: int) -> float:
+    angles = _doubling_angles(n)
+    kept = np.cos(np.roll(angles, -1, axis=0) - angles) ** 2  # of the variance on a step's line, by the next step
+    remaining = np.ones_like(kept)
+    in_a_period = np.zeros_like(kept)
+    for age in range(len(kept)):
+        in_a_period += remaining
+        remaining *= np.roll(kept, -age, axis=0)
+    of_all_ages = in_a_period / (1 - remaining)  # the periods add up to a geometric series
+    return (n - 1 + float(of_all_ages.mean(axis=0).sum())) / n
 
 
 def _eigenvalues(name: str, n: int, per_node: int) -> np.ndarray | None:
