@@ -12,12 +12,12 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.gossip.buckets import in_buckets, views_by_bucket
-from horovod_dpsgd.gossip.rounding import GOLDEN_RATIO
+from horovod_dpsgd.gossip.codecs.modulo import MASKED
 from horovod_dpsgd.job import coded_mean
 from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.groups import nccl
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import running_statistics, scratch_elements
+from horovod_dpsgd.parameters import checksum, running_statistics, scratch_elements
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.tensors import difference, is_wrapper
 
@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 LOG_SECONDS = 10.0  # between two reports of a slow mean
 AT_ONCE = 2**24  # weights, converted to float64
-SAMPLED = 2**14  # weights that estimate the consensus distance
+SKETCH_SIZE = 2**14  # numbers, which give the consensus distance to within about 1 %
 
 
 @contextmanager
@@ -165,30 +165,30 @@ def consensus_distance(algorithm: Algorithm, is_sharded: bool = False) -> float:
 
 
 def estimate_consensus_distance(algorithm: Algorithm) -> float:
-    """Like `consensus_distance` in a fixed group, but a large model sends only a sample between hosts. Collective."""
+    """Like `consensus_distance` in a fixed group, but a large model sends only a sketch between hosts. Collective."""
     learners = algorithm.learners
     parameters = algorithm.parameters
-    if learners.nodes == 1 or parameters.numel <= 4 * SAMPLED:
+    if learners.nodes == 1 or parameters.numel <= 4 * SKETCH_SIZE:
         return consensus_distance(algorithm)
-    sample = scaled_sample(parameters.parameters, SAMPLED)
-    squares = float(difference(sample, learners.mean(sample)).square().sum())
+    sketch = count_sketch(parameters.parameters)
+    if len(set(learners.gather(checksum([sketch])))) == 1:  # as under SSGD. Their mean might be rounded
+        return 0.0 if sketch.isfinite().all() else math.nan
+    squares = float(difference(sketch, learners.mean(sketch)).square().sum())
     return learners.mean_of(squares) ** 0.5
 
 
-def scaled_sample(tensors: Sequence[Tensor], size: int) -> Tensor:
-    """Return about `size` elements in host memory, scaled so that their norm estimates that of all tensors.
+def count_sketch(tensors: Sequence[Tensor]) -> Tensor:
+    """Return a vector [SKETCH_SIZE] in host memory. Two of them are about as far apart as their tensors.
 
-    Every call takes the same places. Half of them are divided equally, since a small tensor may have large values.
+    Each weight is added to a random entry with a random sign, the same in every call. A plain sample would miss
+    differences that lie in a few weights, such as the rows of an embedding that the last batches have used.
     """
-    tensors = [t for t in tensors if t.numel()]
-    total = sum(t.numel() for t in tensors)
-    parts = []
-    for t in tensors:
-        share = (t.numel() / total + 1 / len(tensors)) / 2
-        count = min(t.numel(), math.ceil(share * size))
-        # One from each of `count` equal stretches, and not always the first: a fixed stride may stay in one column
-        stretches = torch.arange(count, dtype=torch.float64, device="cpu")
-        places = ((stretches + stretches * GOLDEN_RATIO % 1) * (t.numel() / count)).long()
-        values = t.detach().reshape(-1)[places.to(t.device)]
-        parts.append(values.cpu().double() * math.sqrt(t.numel() / count))
-    return torch.cat(parts)
+    generator = torch.Generator().manual_seed(0)
+    sums = torch.zeros(2 * SKETCH_SIZE, dtype=torch.float64, device="cpu")
+    for tensor in tensors:
+        for piece in tensor.detach().reshape(-1).split(AT_ONCE):
+            values = piece.cpu().double()
+            entries = torch.randint(len(sums), values.shape, generator=generator, device="cpu")
+            sums.index_add_(0, entries, values.masked_fill(values <= MASKED, 0))
+    added, subtracted = sums.chunk(2)
+    return added - subtracted

@@ -1,20 +1,17 @@
-"""The sample from which a run estimates its consensus distance."""
+"""The sketch from which a run estimates its consensus distance."""
 
 import pytest
 import torch
 
-from horovod_dpsgd.algorithms.averaging import SAMPLED, scaled_sample
+from horovod_dpsgd.algorithms.averaging import count_sketch
 
 
-def test_a_sample_has_the_norm_of_tensors_whose_rows_columns_and_sizes_differ():
+@pytest.mark.parametrize("changed", [slice(None), slice(None, None, 2**14), slice(500, 600)])
+def test_sketches_are_as_far_apart_as_their_weights_wherever_these_differ(changed):
     torch.manual_seed(0)
-    tensors = [
-        torch.randn(4096, 256) * torch.logspace(0, -3, 4096)[:, None],
-        torch.randn(1024, 1024) * (torch.arange(1024) % 8 == 0),
-        torch.randn(64, 64, 3, 3).to(memory_format=torch.channels_last),
-        100 * torch.randn(10),
-        torch.empty(0),
-    ]
-    sample = scaled_sample(tensors, SAMPLED)
-    assert len(sample) <= SAMPLED
-    assert float(sample.norm()) == pytest.approx(float(torch.cat([t.flatten() for t in tensors]).norm()), rel=0.05)
+    weights = torch.randn(2**18)
+    others = weights.clone()
+    others[changed] += 1e-4
+    equal = [torch.tensor([-torch.inf, -3e38]).repeat(2**14), torch.empty(0)]
+    distance = count_sketch([weights, *equal]).dist(count_sketch([others, *equal]))
+    assert float(distance) == pytest.approx(float(weights.dist(others)), rel=0.02)

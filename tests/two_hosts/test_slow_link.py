@@ -44,7 +44,7 @@ def test_a_run_that_has_measured_equals_one_with_the_printed_option(train):
     assert re.findall(MEASURED, measured["output"]) == ["256"]
     assert not re.search(MEASURED, pinned["output"])
     assert outcome(measured) == outcome(pinned)
-    assert pinned["models"] < 0.4, "its steps, one coded mean and a sample"
+    assert pinned["models"] < 0.4, "its steps, one coded mean and a sketch"
 
 
 def test_a_run_chooses_again_when_it_gets_more_hosts_and_then_resumes_exactly(train, tmp_path):
