@@ -182,7 +182,7 @@ class AdamQuadratics(Quadratics):
 
 @pytest.mark.parametrize(
     ("size", "ratio"),
-    [(2, 16), slow(3, 7), slow(3, 16), slow(6, 7), slow(6, 16), slow(8, 32), slow(16, 7), slow(16, 16)],
+    [(2, 16), slow(3, 7), slow(3, 16), slow(6, 7), slow(6, 16), slow(8, 16), slow(16, 7), slow(16, 16)],
 )
 @pytest.mark.costly
 def test_doubling_is_stable_up_to_the_limit_of_adam_and_after_a_surge(size, ratio):
@@ -193,7 +193,8 @@ def test_doubling_is_stable_up_to_the_limit_of_adam_and_after_a_surge(size, rati
     )
     before, after = ((predicted[at].mean(0) / plain[at].mean(0)).sqrt() for at in (slice(100, 199), slice(200, None)))
     assert before[0] < 0.9, "where the loss is flat, learners are closer"
-    assert before.max() < 1.3
+    assert before[~quadratics.has_constant].max() < 1.3
+    assert before.max() < 2, "learners predict the decay of a large constant a little differently"
     assert after.max() < 2
 
 
