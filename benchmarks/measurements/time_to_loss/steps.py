@@ -51,7 +51,7 @@ def search(guess: RunSettings, loss: Loss) -> Steps:
         UserError: If no length near the guess reaches the target.
     """
     target = loss(descend(BASELINE, GRIDS, loss))
-    run = descend(guess, GRIDS | BETA_1_GRID, loss)
+    run = descend(guess, {**GRIDS, **BETA_1_GRID}, loss)
     is_too_short = loss(run) > target
     ratio = LENGTH_RATIO if is_too_short else 1 / LENGTH_RATIO
     for _ in range(MAX_LENGTHS):

@@ -47,7 +47,7 @@ MIN_LENGTH = 64
 MAX_LENGTH = 1024
 MAX_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
-MIN_SHARES = 3  # to extrapolate, which takes a copy of a share. The topology `doubling` pays for that with fewer too
+MIN_SHARES = 3  # to extrapolate, which takes a copy of a share. The topology `doubling` always extrapolates
 LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 # A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
