@@ -1,6 +1,5 @@
 """Measure how long messages take between hosts, on the network of an exchange and with all ranks sending at once."""
 
-import itertools
 import statistics
 import time
 from collections.abc import Callable, Iterator
@@ -98,10 +97,9 @@ def _swapping(exchange: Exchange, largest: int) -> Iterator[Swap]:
     message = torch.randint(256, (largest,), dtype=torch.uint8, device="cpu", generator=torch.Generator())
     inbox = torch.empty_like(message)
     engine = ProgressEngine(exchange.learners)  # two-sided, because UCX would keep a window's memory locked for good
-    steps = itertools.count()
 
     def swap(partners: list[int], nbytes: int) -> Done:
-        return engine.swap(message[:nbytes], dict.fromkeys(partners, inbox[:nbytes]), next(steps)).done
+        return engine.swap(message[:nbytes], dict.fromkeys(partners, inbox[:nbytes]), step=0).done
 
     yield swap
     engine.close()
