@@ -29,7 +29,7 @@ Result = TypeVar("Result")
 
 STALL_TIMEOUT = 300.0  # seconds
 SHORT_WAIT = 0.01  # seconds before `while_waiting` is first called: it would prolong the brief wait of most steps
-MIN_RELAYED_BYTES = 2**14  # a smaller broadcast is not worth the groups of `_relay`
+MIN_RELAYED_BYTES = 2**14  # a smaller broadcast saves too little to make the subgroups that `_relay` needs
 SAME_CALL = {"join()": "step()"}  # a learner without batches does in `join` what the others do in `step`
 
 _subgroups: dict[tuple[Group, str], Learners] = {}  # by the whole group and a name: connecting them takes time

@@ -1,6 +1,7 @@
-"""Time the forward and backward passes of a step before it is taken, and leave no trace of them.
+"""Time the forward and backward passes of a step before it is taken, and undo their usual side effects.
 
-They use the step's own batch, so no other data are read. The run then trains exactly like one that was not timed.
+They use the step's own batch, so no other data are read. The run then trains exactly like one that was not timed,
+unless the user's code keeps state that is not restored, such as a list that grows.
 """
 
 import time

@@ -27,7 +27,7 @@ RECORD = ("auto_topology", "auto_keys", "auto_choice", "auto_hosts")
 
 
 def settle(recipe: Recipe, model: nn.Module, node_of: Sequence[int]) -> None:
-    """Write the choice for a fixed group into its recipe, unless it is complete. Until then that has `matching`.
+    """Write the choice for a fixed group into its recipe, unless the run has chosen for these hosts already.
 
     A resumed run that has chosen host learners or `hierarchical` keeps them, so that each rank continues its own state.
     """
