@@ -12,7 +12,7 @@ from support.speech import RATE, encode, noise, write
 
 from benchmarks.asr.loading import features
 from benchmarks.asr.loading.commands import Excerpt
-from benchmarks.asr.loading.sound import files
+from benchmarks.asr.loading.sound import files, mp3
 from horovod_dpsgd.errors import DataError
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -46,11 +46,37 @@ def test_an_ordinary_mp3_has_the_samples_of_soundfile(tmp_path, rate):
     path = save(tmp_path / "a.mp3", sweep(12, rate), rate)
     write(path, TAG + path.read_bytes() + b"TAG" + bytes(125))
     assert features.duration(path) == 12
+    with soundfile.SoundFile(path) as file:
+        whole = file.read(dtype="float32")
     for begin, end in ((0, 12), (1, 2), (8, 9), (11, 12)):
-        with soundfile.SoundFile(path) as file:
-            if begin:
-                file.seek(begin * rate)
-            np.testing.assert_array_equal(part(path, begin, end, rate), file.read((end - begin) * rate, "float32"))
+        np.testing.assert_array_equal(part(path, begin, end, rate), whole[begin * rate : end * rate])
+
+
+@pytest.mark.parametrize(("rate", "channels"), [(48_000, 1), (44_100, 2), (24_000, 1), (8_000, 2)])
+def test_parts_of_an_mp3_with_the_lowest_bit_rate_equal_the_whole(tmp_path, rate, channels, capfd):
+    path = tmp_path / "a.mp3"
+    sound = np.tile(sweep(16, rate)[:, None], channels)
+    soundfile.write(path, sound, rate, compression_level=0.99, bitrate_mode="CONSTANT")
+    whole = features.read_audio(path, rate)
+    for second in range(1, 15):
+        np.testing.assert_array_equal(part(path, second, second + 1, rate), whole[second * rate :][:rate])
+    with path.open("rb") as file:
+        (stream,) = mp3.streams(file)
+        in_blocks = np.concatenate(list(mp3.decode(file, stream, 0, stream.samples, block=rate)))
+    np.testing.assert_allclose(in_blocks.mean(1), whole, atol=1e-7)
+    assert not capfd.readouterr().err
+
+
+@pytest.mark.parametrize(("magic", "rate", "size", "noise_type"), [("AMR", 8_000, 12, 8), ("AMR-WB", 16_000, 17, 9)])
+def test_the_pauses_of_an_amr_recording_are_silence(tmp_path, magic, rate, size, noise_type):
+    draw = np.random.default_rng(0)
+    speech = b"".join(b"\x04" + draw.bytes(size) for _ in range(50))
+    pause = 5 * (bytes([noise_type << 3 | 4, 0, 0, 0, 0, 0]) + 9 * b"\x7c")
+    path = tmp_path / "call.amr"
+    path.write_bytes(f"#!{magic}\n".encode() + 3 * (pause + speech) + pause)
+    is_spoken = [False, True] * 3 + [False]
+    assert features.read_audio(path, rate).reshape(7, rate).any(1).tolist() == is_spoken
+    assert [part(path, second, second + 1, rate).any() for second in range(7)] == is_spoken
 
 
 def test_stray_bytes_in_an_mp3_are_skipped_but_a_hole_is_named(tmp_path):

@@ -13,6 +13,7 @@ from typing import Any, BinaryIO
 
 import numpy as np
 
+from benchmarks.asr.loading.sound import amr
 from benchmarks.asr.loading.sound.streams import Stream, View, read_at
 from horovod_dpsgd.errors import DataError
 
@@ -58,7 +59,7 @@ def describe(file: BinaryIO, name: str, start: int, stop: int, with_seek_table: 
 
         rows = array("q")
         samples_per_tick = float(track.time_base * stream.rate)
-        for sample, packet in _demuxed(file, stream, track):
+        for sample, packet in _demuxed(av, file, stream, track):
             stream.samples = max(stream.samples, sample + round((packet.duration or 0) * samples_per_tick))
             if with_seek_table:
                 rows.extend((sample, _locate(file, stream, packet), packet.size))
@@ -101,11 +102,11 @@ def _samples_from(file: BinaryIO, stream: Stream, begin: int) -> Iterator[np.nda
             packets = _from_seek_table(av, file, stream, first_row)
             position = int(stream.seek_table[stream.row_at(begin), 0])
             for _ in range(first_row, stream.row_at(begin)):
-                decoder.decode(next(packets)[1])
+                _frames(av, decoder, next(packets)[1])
         else:
             # `_demuxed` uses up the decoder of its own track
             decoder = stack.enter_context(_track(av, file, stream)).codec_context
-            packets = _demuxed(file, stream, stack.enter_context(_track(av, file, stream)))
+            packets = _demuxed(av, file, stream, stack.enter_context(_track(av, file, stream)))
             position = 0
 
         for sample, sound in _converted(av, stream, _decoded(av, decoder, packets)):
@@ -123,7 +124,7 @@ def _decoded(av: Any, decoder: Any, packets: Packets) -> Iterator[tuple[int, Any
     sample = 0
     for sample, packet in packets:
         try:
-            frames = decoder.decode(packet)
+            frames = _frames(av, decoder, packet)
         except av.FFmpegError:
             if next(packets, None):
                 raise
@@ -132,6 +133,12 @@ def _decoded(av: Any, decoder: Any, packets: Packets) -> Iterator[tuple[int, Any
             yield sample, frame
     for frame in decoder.decode(None):
         yield sample, frame
+
+
+def _frames(av: Any, decoder: Any, packet: Any) -> list[Any]:
+    if decoder.name in amr.SPEECH_SIZES and len(decoder.layout.channels) == 1:
+        return list(amr.decode(av, decoder, bytes(packet)))
+    return decoder.decode(packet)
 
 
 def _converted(av: Any, stream: Stream, frames: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, np.ndarray]]:
@@ -144,12 +151,12 @@ def _converted(av: Any, stream: Stream, frames: Iterator[tuple[int, Any]]) -> It
                 yield sample, converted.to_ndarray().reshape(-1, stream.channels)
 
 
-def _demuxed(file: BinaryIO, stream: Stream, track: Any) -> Packets:
+def _demuxed(av: Any, file: BinaryIO, stream: Stream, track: Any) -> Packets:
     """Return all packets. Samples count from the first that the decoder gives, which drops the encoder's delay."""
     packets = (packet for packet in track.container.demux(track) if packet.size)
     if stream.format == "aac":
         return _by_aac_headers(packets, stream.rate)
-    return _by_timestamps(file, stream, packets, float(track.time_base * stream.rate))
+    return _by_timestamps(av, file, stream, packets, float(track.time_base * stream.rate))
 
 
 def _by_aac_headers(packets: Iterator[Any], rate: int) -> Packets:
@@ -162,7 +169,7 @@ def _by_aac_headers(packets: Iterator[Any], rate: int) -> Packets:
             seconds += AAC_PACKET / AAC_RATES[rate_index]
 
 
-def _by_timestamps(file: BinaryIO, stream: Stream, packets: Iterator[Any], samples_per_tick: float) -> Packets:
+def _by_timestamps(av: Any, file: BinaryIO, stream: Stream, packets: Iterator[Any], samples_per_tick: float) -> Packets:
     lengths: list[int] = []  # of the first packet with sound, which may be trimmed, and of a whole one
     origin = 0
     sample = 0
@@ -170,7 +177,7 @@ def _by_timestamps(file: BinaryIO, stream: Stream, packets: Iterator[Any], sampl
         if len(lengths) < 2:
             sample = sum(lengths)
             origin = packet.pts or 0
-            length = sum(frame.samples for frame in packet.decode())
+            length = sum(frame.samples for frame in _frames(av, packet.stream.codec_context, packet))
             if length:
                 lengths.append(length)
         elif packet.pts is None:

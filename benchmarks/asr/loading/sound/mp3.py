@@ -84,13 +84,48 @@ def decode(file: BinaryIO, stream: Stream, begin: int, count: int, block: int) -
     if row > 1:
         header += read_at(file, stream.start, int(table[0, 2]))
         start = int(table[row, 1])
+        muted = _muted_frames(read_at(file, start, int(table[row, 2])))
+        header += muted
+        start += len(muted)
         begin -= int(table[row, 0] - table[1, 0])
     if stream.header:
         claimed_size = len(stream.header) + stream.stop - stream.start  # the decoder compares it with the Xing frame's
     else:
         claimed_size = (len(table) + 1) * STRIDE * LARGEST_FRAME  # so that its guess of the length is never too short
-    with soundfile.SoundFile(View(file, start, stream.stop, header, claimed_size)) as sound:
-        yield from sndfile.read_blocks(sound, begin, count, block)
+    with _Sequential(View(file, start, stream.stop, header, claimed_size)) as sound:
+        sound.read(begin, "float32")
+        yield from sndfile.read_blocks(sound, 0, count, block)
+
+
+class _Sequential(soundfile.SoundFile):
+    """Keeps soundfile from seeking after each read. At a low bit rate, the decoder loses data in every seek."""
+
+    def seekable(self) -> bool:
+        return False
+
+
+def _muted_frames(row: bytes) -> bytes:
+    """Return the first frames of a row, whose data may lie before it, without their sound.
+
+    The decoder would print an error for each of them. They still carry the data of later frames.
+    """
+    muted = b""
+    carried = 0
+    while True:
+        content = row[len(muted) :]
+        frame = _frame(content[:4])
+        if not frame:
+            return muted
+        checksum = 0 if content[1] & 1 else 2
+        side = 4 + checksum  # where the side information begins, with the number of bytes in earlier frames
+        data = frame.data + checksum
+        spare_bits = 7 if content[1] >> 3 & 3 == MPEG_1 else 8
+        borrowed = int.from_bytes(content[side : side + 2], "big") >> spare_bits
+        if borrowed <= carried:
+            return muted
+        information = (borrowed << spare_bits).to_bytes(2, "big").ljust(data - side, b"\0")
+        muted += content[:side] + information + content[data : frame.size]
+        carried += frame.size - data
 
 
 def _stream_at(file: BinaryIO, position: int, size: int) -> Stream | None:
