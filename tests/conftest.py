@@ -127,9 +127,8 @@ def environment() -> dict[str, str]:
 def run(command: list[str], timeout: float, status: int | None, **kwargs: object) -> subprocess.CompletedProcess[str]:
     """Runs a command. If its exit status is not `status`, the test fails and shows the output. None allows any."""
     env = environment() | kwargs.pop("env", {})  # type: ignore[operator]
-    done = subprocess.run(
-        command, capture_output=True, text=True, timeout=timeout, cwd=REPOSITORY, env=env, check=False, **kwargs
-    )  # type: ignore[call-overload]
+    kwargs.setdefault("cwd", REPOSITORY)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=timeout, env=env, check=False, **kwargs)
     if status is not None and done.returncode != status:
         pytest.fail(f"{' '.join(command)}\nstatus {done.returncode}\n{done.stdout[-4000:]}\n{done.stderr[-6000:]}")
     return done

@@ -15,18 +15,18 @@ from benchmarks.common import network_arguments, network_loader, network_outputs
 from benchmarks.common.network_source import call_code
 from benchmarks.common.user_code import UserCode
 from benchmarks.common.user_files import MAX_COPIED_BYTES
+from benchmarks.common.user_imports import Way
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.files import write_json, write_whole
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import isolated, random_state
 from horovod_dpsgd.training.startup.task_checks import say_once, warn_once
-from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage import model_folder, saved_model
 from horovod_dpsgd.training.storage.earlier_code import PACKAGE, SOURCES, changed_files
-from horovod_dpsgd.training.storage.model_folder import FOLDER, LOADING
+from horovod_dpsgd.training.storage.model_folder import LOADING, NETWORK_CHOICES
 
 TRIAL_BATCH = 2  # BatchNorm cannot train on less
-PLAIN_SCRIPT = "  # as a plain script"  # in the loading code, where later commands look for it
 
 
 def load_code(recipe: Recipe) -> UserCode:
@@ -37,29 +37,19 @@ def load_code(recipe: Recipe) -> UserCode:
             "a file that only a run's recipe names is not executed. If you trust it, add "
             f"--set model={place} (for evaluate and predict: --model {place})"
         )
-    code = UserCode(recipe.model, "model", prefers_package=_was_in_package(recipe))
+    stored = _stored_choices(recipe)
+    code = UserCode(recipe.model, "model", Way(stored["import"]) if stored else None)
     with network_loader.seeded(recipe.seed):  # its modules may draw random numbers
         code.load()
     return code
 
 
-def _was_in_package(recipe: Recipe) -> bool:
-    """Return whether the run of the weights has imported the file with its package on the path.
-
-    As a plain script, the file might find other modules of the same names.
-    """
-    code = _stored_loading_code(recipe)
-    return "make_network = copies." in code and PLAIN_SCRIPT not in code  # 0.8.0 had only plain scripts, and no copies
-
-
-def _stored_loading_code(recipe: Recipe) -> str:
-    """Return the code that loads the network of the resumed or `init_from` run, or "" if there is none."""
+def _stored_choices(recipe: Recipe) -> dict[str, Any]:
+    """Return how the resumed or `init_from` run has built its network. Its weights may fit no other."""
     run = recipe.stored_run
     if not run and recipe.init_from:
         run = saved_model.run_around(recipe.init_from)
-    if not run or not (run / FOLDER / LOADING).is_file():
-        return ""
-    return (run / FOLDER / LOADING).read_text(errors="replace")
+    return model_folder.network_choices(run) if run else {}
 
 
 def warn_of_changes(recipe: Recipe, copies: Path) -> None:
@@ -132,22 +122,19 @@ class OwnNetwork:
     # ---- building ----
 
     def _build_by_any_import(self) -> nn.Module:
-        """A file may run as a plain script, and need its package only when the network is built or called."""
+        """A wrong module of the right name may fail only when the network is built or called."""
         try:
             return self._build_by_any_arguments()
         except RecipeError as error:
-            script = self._imported.placement
-            if not script.is_plain_script:
+            if not self._imported.remaining.placements:
                 raise
-            script_error = error
+            first_error = error
         try:
             with network_loader.seeded(self._recipe.seed):
-                self._code.import_from_package()
+                self._code.import_otherwise()
             return self._build_by_any_arguments()
         except RecipeError:
-            if script.lacks_package(script_error.__cause__):
-                raise
-        raise script_error
+            raise first_error from first_error.__cause__
 
     def _build_by_any_arguments(self) -> nn.Module:
         self._imported = self._code.imported()
@@ -165,13 +152,14 @@ class OwnNetwork:
             else:
                 self._candidates = [arguments]
                 return model
-        raise next((error for error in errors if "unexpected keyword" not in str(error)), errors[-1])
+        # A TypeError may only show that the function does not take these arguments
+        raise next((error for error in errors if not isinstance(error.__cause__, TypeError)), errors[-1])
 
     def _attempts(self) -> list[tuple[dict[str, Any], bool]]:
         """Return the arguments to try, each with whether their network may have spare logits."""
         attempts = [(arguments, self._may_be_padded) for arguments in self._candidates]
         is_size_ambiguous = len(attempts) > 1 and not self._names_outputs
-        if self._may_be_padded and is_size_ambiguous and "drop_spare_logits" not in _stored_loading_code(self._recipe):
+        if self._may_be_padded and is_size_ambiguous and not _stored_choices(self._recipe).get("is_padded"):
             # A function with **kwargs may ignore one name for the size, so first look for an exact fit with the others
             return [(arguments, False) for arguments in self._candidates] + attempts
         return attempts
@@ -285,6 +273,8 @@ class OwnNetwork:
                 write_whole(copy, content)
         network_source.write(network_loader.__name__, folder)
         network_source.write(network_outputs.__name__, folder)
+        choices = {"import": self._imported.placement.way.value, "is_padded": self._spare_logits > 0}
+        write_json(folder / NETWORK_CHOICES, choices)
         for warning in self._missing_files():
             warn_once(warning)
 
@@ -311,14 +301,13 @@ class OwnNetwork:
             module = call_code("copies.module", placement.module)
         else:
             module = call_code("copies.script", str(files.exported_path(placement.file)))
-        remark = PLAIN_SCRIPT if placement.is_plain_script else ""
         building = f"with copies.building(seed={self._recipe.seed}):"
         lines = [
             *(f"# Note: {line}" for line in self._missing_files()),
             "import runpy",
             f"Copies = runpy.run_path(folder + '/{PACKAGE}/network_loader.py')['Copies']",
             f"copies = Copies(folder + '/{SOURCES}', roots={roots!r}, names={sorted(files.names)!r})",
-            f"{building}\n    make_network = {module}.{self._code.name}{remark}",
+            f"{building}\n    make_network = {module}.{self._code.name}",
             f"{building}\n    model = {call_code('make_network', **self._arguments)}",
             "model.load_state_dict(state_dict)",
         ]
@@ -330,4 +319,5 @@ class OwnNetwork:
             lines.append(f"hooks.append(outputs.pass_targets(model, {self._targets!r}))")
         if self._spare_logits:
             lines.append(f"hooks.append(outputs.drop_spare_logits(model, {self._output_shape[-1]}))")
+        lines.append(call_code("copies.offer_to_workers", placement.module, seed=self._recipe.seed))
         return "\n".join(lines)

@@ -19,7 +19,8 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import bar, say
 from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.evaluation import Advance, evaluate_together
-from horovod_dpsgd.training.startup import same_heldout, seeded
+from horovod_dpsgd.training.same_heldout import HeldoutCheck, Sketches
+from horovod_dpsgd.training.startup import seeded
 from horovod_dpsgd.training.startup.cli import TaskFactory, make_task
 from horovod_dpsgd.training.storage import earlier_code, frozen_base, model_folder, run_folder, saved_model
 from horovod_dpsgd.training.storage.data_record import DataRecord
@@ -108,7 +109,9 @@ class TrainedModel:
     def evaluate_heldout(self, data_dir: Path | None, learners: Learners) -> Evaluation:
         """Score the model on what the run has held out, which is now in `data_dir`. Collective."""
         task = self.task_of_training(data_dir, learners)
-        learners.by_first(lambda: same_heldout.check_stored(task, self.run))  # before the task can keep a shard
+        with HeldoutCheck(task, self.recipe, self.run, is_training=False).watching(learners) as sketches:
+            if sketches is not None:
+                return self._score_part(task, learners, "heldout", sketches)
         return self.evaluate_task(task, learners)
 
     def evaluate_named(self, data_dir: Path, learners: Learners) -> Evaluation:
@@ -164,10 +167,13 @@ class TrainedModel:
 
     def evaluate_task(self, task: Task, learners: Learners, part: str = "heldout") -> Evaluation:
         """Score the model on a part of a task's data, as the training loop does. Collective."""
+        return self._score_part(task, learners, part, None)
+
+    def _score_part(self, task: Task, learners: Learners, part: str, sketches: Sketches) -> Evaluation:
         model = self.built(task.make_model)
         samples = task.samples if part == "train" else task.heldout_samples
         with progress(learners, samples) as advance:
-            figures = evaluate_together(model, task, learners, part, advance).figures(task)
+            figures = evaluate_together(model, task, learners, part, advance, sketches=sketches).figures(task)
         return Evaluation(describe_part(task, part), task.describe_heldout(figures), figures)
 
     def evaluate_data(self, data_dir: Path | None, split: str | None, learners: Learners) -> Evaluation:

@@ -11,19 +11,27 @@ from typing import Any, NamedTuple
 
 import torch
 
+from benchmarks.common import import_rule
 from benchmarks.common.user_files import UserFiles
-from benchmarks.common.user_imports import Placement
+from benchmarks.common.user_imports import Placement, Way
 from horovod_dpsgd.errors import RecipeError, UserError
 from horovod_dpsgd.training.startup import random_state
+from horovod_dpsgd.training.startup.task_checks import warn_once
 
 
 class Imported(NamedTuple):
-    """A user's file that this process has executed."""
+    """A user's file that this process has executed.
+
+    Attributes:
+        earlier_modules: Those that were loaded before it.
+        remaining: The placements that have not been tried.
+    """
 
     module: ModuleType
     placement: Placement
     files: UserFiles
     earlier_modules: frozenset[str]
+    remaining: import_rule.Choice
 
 
 _imported: dict[Path, Imported] = {}
@@ -34,14 +42,14 @@ class UserCode:
 
     Args:
         option: Where the user has given FILE.py:NAME, for messages.
-        prefers_package: Whether to import the file from its package, even if it also works as a script.
+        stored_way: How the run of the weights has imported the file. By default `import_rule` decides.
     """
 
-    def __init__(self, place: str, option: str, prefers_package: bool = False) -> None:
+    def __init__(self, place: str, option: str, stored_way: Way | None = None) -> None:
         file, _, self.name = place.rpartition(":")
         self.file = Path(os.path.abspath(os.path.expanduser(file)))
         self._title = f"{option} {place}"
-        self._prefers_package = prefers_package
+        self._stored_way = stored_way
 
     def imported(self) -> Imported:
         """Execute the file, once in each process. Raises RecipeError."""
@@ -49,15 +57,15 @@ class UserCode:
             raise self.error("FILE.py:NAME is expected, with an existing file")
         with self.explaining("the file cannot be imported"):
             if self.file not in _imported:
-                _imported[self.file] = _import(self.file, self._prefers_package)
+                _imported[self.file] = _import(import_rule.choose(self.file, self._stored_way))
         return _imported[self.file]
 
-    def import_from_package(self) -> None:
-        """Execute a plain script again, now as a part of its package if that works. Raises RecipeError."""
+    def import_otherwise(self) -> None:
+        """Execute the file again, with its remaining placement. Raises RecipeError."""
         imported = _imported.pop(self.file)
         imported.placement.withdraw(imported.earlier_modules)
-        self._prefers_package = True
-        self.imported()
+        with self.explaining("the file cannot be imported"):
+            _imported[self.file] = _import(imported.remaining)
 
     def load(self) -> Callable[..., Any]:
         """Return the function or class. Raises RecipeError."""
@@ -85,18 +93,23 @@ class UserCode:
             raise self.error(f"{problem} ({type(error).__name__}{where}: {reason})") from error
 
 
-def _import(file: Path, prefers_package: bool) -> Imported:
+def _import(choice: import_rule.Choice) -> Imported:
+    """Execute the first placement that works. If none does, raise the error of the one that the rule has chosen."""
     errors = []
     earlier_modules = frozenset(sys.modules)
     rewind = random_state.remember()
-    for placement in Placement.candidates(file, prefers_package):
+    for tried, placement in enumerate(choice.placements, start=1):
         files = UserFiles(placement)
         try:
             with files.watching():
                 module = placement.execute()
-            return Imported(module, placement, files, earlier_modules)
         except (Exception, SystemExit) as error:  # not only ImportError: a wrong module of the right name can cause any
             rewind()
-            if not placement.lacks_package(error):
-                errors.append(error)
+            errors.append(error)
+            continue
+        cause = f", after {errors[0]!r}" if errors else ""
+        for difference in choice.differences:
+            warn_once(f"{placement.file} may give two networks: {difference}. It runs {placement.way.words}{cause}")
+        remaining = choice._replace(placements=choice.placements[tried:])
+        return Imported(module, placement, files, earlier_modules, remaining)
     raise errors[0]

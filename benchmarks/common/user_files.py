@@ -96,9 +96,9 @@ class UserFiles:
         seen = set()
         while pending:
             file, root = pending.pop()
-            if file in seen:
+            if (file, root) in seen:  # one file may be imported under two names
                 continue
-            seen.add(file)
+            seen.add((file, root))
             self._add(file)
             self.names.add(module_name(file, root).partition(".")[0])
             if root not in self.roots:

@@ -1,12 +1,12 @@
-"""Import a user's file as Python would: like `python FILE` if that works, or else like `python -m PACKAGE.FILE`."""
+"""Import a user's file as Python would: like `python FILE`, or like `python -m PACKAGE.FILE`."""
 
 import ast
 import importlib
 import os
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from enum import Enum
 from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from importlib.util import find_spec
@@ -17,6 +17,18 @@ from types import ModuleType
 PROGRAMS = Path(__file__).resolve().parents[1]
 
 
+class Way(Enum):
+    """How a file is imported. Runs store the value."""
+
+    PACKAGE = "package"  # the root of its package is searched first
+    SCRIPT = "script"  # its own folder is searched first, and that root last
+    PLAIN_SCRIPT = "plain script"  # the same, but only imports inside functions search that root
+
+    @property
+    def words(self) -> str:
+        return "as a script" if self is Way.PLAIN_SCRIPT else "with its package"
+
+
 @dataclass(frozen=True)
 class Placement:
     """Where a file stands among the user's modules.
@@ -24,28 +36,38 @@ class Placement:
     Attributes:
         module: Its dotted name, if it imports from its package. Otherwise "", and it is executed like a script.
         roots: The folders in which its imports are searched. The first comes before installed packages.
-        is_plain_script: Whether the other roots are added only after the file has been executed.
     """
 
     file: Path
     module: str
     roots: tuple[Path, ...]
-    is_plain_script: bool = False
+    way: Way
 
     @classmethod
-    def candidates(cls, file: Path, prefers_package: bool) -> list["Placement"]:
-        """Return the placements to try, in their order. Raises SyntaxError if the file is no Python code."""
+    def of(cls, file: Path, way: Way) -> "Placement":
+        """Raises SyntaxError if the file is no Python code."""
         packages = list(takewhile(_is_package, file.parents))
         depth = _package_depth(file, len(packages))
         root = file.parents[depth]
-        roots = tuple(dict.fromkeys([root, file.parent, *(package.parent for package in packages)]))
-        in_project = cls(file, module_name(file, root) if depth else "", roots)
-        if len(roots) == 1:  # the file is in no package
-            return [in_project]
-        script = cls(file, "", tuple(dict.fromkeys([file.parent, *roots])), is_plain_script=True)
-        if prefers_package or _needs_package(ast.parse(file.read_bytes(), file)):
-            return [in_project, script]
-        return [script, in_project]
+        first = root if way is Way.PACKAGE else file.parent
+        roots = dict.fromkeys([first, root, file.parent, *(package.parent for package in packages)])
+        module = module_name(file, root) if depth and way is Way.PACKAGE else ""
+        return cls(file, module, tuple(roots), way)
+
+    def locate(self, name: str) -> Path | None:
+        """Return the source file that one of `imported_names` would come from. Call it before `execute`."""
+        absolute = name.lstrip(".")
+        dots = len(name) - len(absolute)
+        if dots:
+            roots = list(self.file.parents[dots - 1 : dots]) if self.module else []
+        else:
+            roots = [self.roots[0], *(Path(folder).absolute() for folder in sys.path)]
+            roots = [root for root in roots if root in self.roots or not _is_of_programs(root)]
+            if self.way is not Way.PLAIN_SCRIPT:
+                roots += self.roots[1:]
+        module = absolute.rpartition(".")[0] or ("__init__" if dots else absolute)
+        found = (find_file(each, [root]) for root in roots for each in (absolute, module))
+        return next(filter(None, found), None)
 
     def execute(self) -> ModuleType:
         """Import the file. Raises whatever it raises, and then leaves nothing that another placement would find."""
@@ -56,15 +78,17 @@ class Placement:
         programs = [folder for folder in path if _is_of_programs(Path(folder))]
         sys.path[:] = [str(self.roots[0]), *(folder for folder in path if folder not in programs)]
         try:
-            if not self.is_plain_script:
+            if self.way is Way.PACKAGE:
                 self._search_further(programs)
+            elif self.way is Way.SCRIPT:
+                sys.meta_path.append(_LastResort([*map(str, self.roots[1:]), *programs]))
             module = self._import()
         except (Exception, SystemExit):
             self._unload(sys.modules.keys() - loaded)
             sys.path[:] = path
             sys.meta_path[:] = [each for each in sys.meta_path if each in finders or not isinstance(each, _LastResort)]
             raise
-        if self.is_plain_script:
+        if self.way is not Way.PACKAGE:
             self._search_further(programs)  # for imports inside functions
         return module
 
@@ -73,13 +97,6 @@ class Placement:
         self._unload(sys.modules.keys() - earlier_modules)
         if str(self.roots[0]) in sys.path:
             sys.path.remove(str(self.roots[0]))
-
-    def lacks_package(self, error: BaseException | None) -> bool:
-        """Return whether an error of `execute` only shows that the file is no plain script."""
-        if not (self.is_plain_script and isinstance(error, ImportError)):
-            return False
-        top = (error.name or "").partition(".")[0]  # a relative import has no name
-        return not top or any((root / top).is_dir() or find_file(top, [root]) for root in self.roots[1:])
 
     def _search_further(self, programs: list[str]) -> None:
         sys.path.extend(map(str, self.roots[1:]))
@@ -143,10 +160,10 @@ def find_file(name: str, roots: Sequence[Path]) -> Path | None:
 
 def imported_names(file: Path) -> list[str]:
     """Return all dotted names that a file may import, also in functions. Those of relative imports begin with dots."""
-    return list(_imports(ast.parse(file.read_bytes(), file)))
+    return list(names_imported_in(ast.parse(file.read_bytes(), file)))
 
 
-def _imports(node: ast.AST) -> Iterator[str]:
+def names_imported_in(node: ast.AST) -> Iterator[str]:
     if isinstance(node, ast.Import):
         yield from (alias.name for alias in node.names)
     elif isinstance(node, ast.ImportFrom):
@@ -154,18 +171,7 @@ def _imports(node: ast.AST) -> Iterator[str]:
         yield from (package + alias.name for alias in node.names)  # these may be modules too
     elif not (isinstance(node, ast.If) and ast.unparse(node.test) == "__name__ == '__main__'"):
         for child in ast.iter_child_nodes(node):
-            yield from _imports(child)
-
-
-def _needs_package(node: ast.AST) -> bool:
-    """Return whether code has a relative import without an alternative. One in a function would fail too late."""
-    if isinstance(node, ast.ImportFrom):
-        return node.level > 0
-    if isinstance(node, ast.Try) and node.handlers:
-        return False
-    if isinstance(node, ast.If) and re.search("__package__|__name__|__spec__|TYPE_CHECKING", ast.unparse(node.test)):
-        return False
-    return any(map(_needs_package, ast.iter_child_nodes(node)))
+            yield from names_imported_in(child)
 
 
 def _is_package(folder: Path) -> bool:

@@ -15,6 +15,7 @@ from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch.batches import Batch, count_samples, to_device
+from horovod_dpsgd.training.heldout_sketch import Sketch
 from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.task import Score, Task
 
@@ -65,18 +66,27 @@ class Heldout:
 
 
 def evaluate_together(
-    model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance, sharded_over: Learners | None = None
+    model: nn.Module,
+    task: Task,
+    learners: Learners,
+    part: str,
+    advance: Advance,
+    sharded_over: Learners | None = None,
+    sketches: list[Sketch] | None = None,
 ) -> Heldout:
     """Evaluate a model that all ranks have on a part of the task's data. Each takes a shard of it. Collective.
 
     Args:
         sharded_over: The ranks that hold this rank's model together, if it is sharded.
+        sketches: Gets a sketch of each shard that this rank scores.
     """
-    own_sums = _score(model, task, part, learners.rank, learners.size, advance, sharded_over)
+    own_sums = _score(model, task, part, learners.rank, learners.size, advance, sketches, sharded_over)
     return _mean(learners.sum(own_sums), task)
 
 
-def evaluate_among_living(model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance) -> Heldout:
+def evaluate_among_living(
+    model: nn.Module, task: Task, learners: Learners, part: str, advance: Advance, sketches: list[Sketch] | None = None
+) -> Heldout:
     """Like `evaluate_together`, in an elastic job. The shards of ranks that are absent, or die, go to the others."""
     remaining = list(range(learners.size))  # the shards that nobody has reported yet
     living = learners.gather_living([])
@@ -85,7 +95,7 @@ def evaluate_among_living(model: nn.Module, task: Task, learners: Learners, part
         shards_of = {rank: remaining[index :: len(living)] for index, rank in enumerate(living)}
         own_sums = _no_scores(task)
         for shard in shards_of.get(learners.rank, ()):
-            own_sums += _score(model, task, part, shard, learners.size, advance)
+            own_sums += _score(model, task, part, shard, learners.size, advance, sketches)
 
         living = learners.gather_living(own_sums.flatten().tolist())  # the sums of each rank that is still there
         total += total.new_tensor(list(living.values())).sum(0).view_as(total)
@@ -93,9 +103,11 @@ def evaluate_among_living(model: nn.Module, task: Task, learners: Learners, part
     return _mean(total, task)
 
 
-def evaluate_alone(model: nn.Module, task: Task, advance: Advance = lambda _samples: None) -> Heldout:
+def evaluate_alone(
+    model: nn.Module, task: Task, advance: Advance = lambda _samples: None, sketches: list[Sketch] | None = None
+) -> Heldout:
     """Evaluate a model on all held-out data, in this process."""
-    return _mean(_score(model, task, "heldout", 0, 1, advance), task)
+    return _mean(_score(model, task, "heldout", 0, 1, advance, sketches), task)
 
 
 def own_are_averaged(algorithm: Algorithm) -> bool:
@@ -123,6 +135,7 @@ def _score(
     shard: int,
     shards: int,
     advance: Advance,
+    sketches: list[Sketch] | None,
     sharded_over: Learners | None = None,
 ) -> Tensor:
     """Return the table of scores, summed over one shard of the data."""
@@ -134,7 +147,11 @@ def _score(
     if sharded_over:
         (filler,) = scored_batches(task, [task.largest_batch(1)], device)
         batches = _in_lockstep(batches, sharded_over, idle_pass=partial(task.score, model, filler))
+    if sketches is not None:
+        sketches.append(Sketch(shards))
     for batch in batches:
+        if sketches:
+            sketches[-1].add(batch)
         score = task.score(model, batch)
         if not score.samples and math.isnan(score.loss):  # only fields that describe the whole batch had entries
             continue

@@ -161,10 +161,10 @@ class Trainer:
         state = self.state
         self.model.zero_grad()  # makes room for the copy of this learner's own weights
         with timeline.section("evaluating"), self.coordinator.averaged():
-            compared = self._score(self._compared_part)
+            compared = self._score(self._compared_part, is_final)
             heldout = compared
             if is_final and self._compared_part == "interim":
-                heldout = self._score("heldout")
+                heldout = self._score("heldout", is_final)
             is_best = self.coordinator.keep_if_best(compared)
         self.coordinator.log_metrics(heldout.metrics())
         # The summary reports the final evaluation, but only `compared` is of the same samples as the initial one
@@ -172,10 +172,16 @@ class Trainer:
             state.log.say(messages.evaluation(state, compared, is_best))
         return heldout
 
-    def _score(self, part: str) -> Heldout:
+    def _score(self, part: str, is_final: bool) -> Heldout:
         """Evaluate the model on "interim" or "heldout"."""
-        with self._evaluation_bar(part, self.state.learners) as advance:
-            return self.coordinator.evaluate(part, advance)
+        learners = self.state.learners
+        # Elastic learners join at any time, so they would disagree on which evaluation is the first
+        is_checked = part == "heldout" and (is_final or learners.fixed_group.size == learners.size)
+        with (
+            self.state.heldout_check.watching(learners, is_checked) as sketches,
+            self._evaluation_bar(part, learners) as advance,
+        ):
+            return self.coordinator.evaluate(part, advance, sketches)
 
     def _evaluation_bar(self, part: str, ranks: Learners) -> AbstractContextManager[Advance]:
         """Show the progress in this rank's shard of a part that these ranks evaluate together."""

@@ -16,6 +16,7 @@ from horovod_dpsgd.training.config.from_recipe import make_schedule
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.measured import StepRecord
+from horovod_dpsgd.training.same_heldout import HeldoutCheck
 from horovod_dpsgd.training.startup.task_checks import check_classes
 from horovod_dpsgd.training.storage import earlier_code
 from horovod_dpsgd.training.storage.best_model import BestModel
@@ -33,7 +34,7 @@ class RunState:
         interrupted_by: The signal that has ended the run, or "".
         samples_before: The size of the training set before the run was resumed.
         code: The git commits that the run has used.
-        heldout_sketch: What this process holds out, as `same_heldout` compares it.
+        heldout_check: Warns if evaluations show that the task's split differs between processes.
     """
 
     def __init__(self, recipe: Recipe, task: Task, learners: Learners, folder: Path, model: nn.Module) -> None:
@@ -56,7 +57,7 @@ class RunState:
         self.interrupted_by = ""
         self.samples_before = task.samples
         self.code = [learners.fixed_group.by_first(git_revision)]  # now, because the code may change during training
-        self.heldout_sketch: dict[str, list[float]] = {}
+        self.heldout_check = HeldoutCheck(task, recipe, folder)
         self._started = time.perf_counter()
         self._seconds_before = 0.0  # that the run had taken when it was resumed
 

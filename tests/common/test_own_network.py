@@ -13,7 +13,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import REPOSITORY, error_line
+from conftest import HUNG, REPOSITORY, error_line, run
 from support.inference_commands import evaluate
 from support.own_code import forget, in_own_folder, write  # noqa: F401 (a fixture)
 
@@ -303,14 +303,81 @@ def test_a_stored_run_imports_its_file_as_it_did(key, tmp_path):
     stored = recipe("zoo/net.py:Net")
     setattr(stored, key, Path("run"))
     factors = {
-        built("zoo/net.py:Net")[0].loading_code(): 1,
+        "make_network = copies.script('zoo/net.py').Net  # as a plain script": 1,  # 0.10.0
         "make_network = copies.module('zoo.net').Net": 3,  # 0.9.0
         "make_network = runpy.run_path('net.py')['Net']": 1,  # 0.8.0
     }
     for code, expected in factors.items():
         forget(tmp_path)
-        write({"run/export/loading.json": json.dumps({"file": code})})
+        write({"run/export/loading.json": json.dumps({"folder": code, "file": code})})
         assert factor(models.of_user(stored, classes=10, image_size=28, channels=1).build()) == expected
+
+    models.of_user(stored, classes=10, image_size=28, channels=1).save_sources(Path("run/export"))
+    forget(tmp_path)
+    write({"run/export/loading.json": json.dumps({"folder": "", "file": ""})})
+    assert factor(models.of_user(stored, classes=10, image_size=28, channels=1).build()) == 1
+
+
+def optional(module):
+    return f"try:\n    from {module} import FACTOR\nexcept ImportError:\n    FACTOR = 1"
+
+
+@pytest.mark.parametrize("is_on_path", [False, True])
+@pytest.mark.parametrize(
+    ("top", "expected", "named"),
+    [
+        (optional(".blocks"), 3, ["zoo/blocks.py"]),
+        (optional(".absent"), 1, []),
+        (optional("zoo.blocks"), 3, None),
+        (optional("only_in_root"), 7, None),
+        ("import zoo.blocks; from config import FACTOR", 7, None),
+        ("from . import blocks; from config import FACTOR", 7, []),
+        ("from config import FACTOR", 5, []),
+        (FALLBACK, 3, []),
+        (FALLBACK.replace("blocks", "inner"), 3, ["zoo/blocks.py"]),
+        (f"{FALLBACK}\nfrom config import FACTOR", 5, ["repo/config.py", "zoo/config.py"]),
+        (f"{FALLBACK}\nfrom only_in_root import FACTOR", 7, []),
+        ("import sys; sys.path.append('repo'); import zoo.config; from config import FACTOR", 5, ["repo/config.py"]),
+        ("import typing\nif typing.TYPE_CHECKING: from . import blocks\nfrom config import FACTOR", 5, None),
+    ],
+)
+def test_the_rule_of_imports(top, expected, named, is_on_path, tmp_path, capsys):
+    """`named` are the files in the warning. None: whether there is one depends on the path."""
+    write({"repo/config.py": "FACTOR = 7", "repo/only_in_root.py": "FACTOR = 7", "repo/zoo/config.py": "FACTOR = 5"})
+    write({"repo/zoo/__init__.py": "", "repo/zoo/blocks.py": THREE, "repo/zoo/inner.py": optional(".blocks")})
+    write({"repo/zoo/net.py": network(top=f"print('executed')\n{top}")})
+    if is_on_path:
+        sys.path.append(str(tmp_path / "repo"))
+    own = models.of_user(recipe("repo/zoo/net.py:Net"), classes=10, image_size=28, channels=1)
+    model = own.build()
+    said = capsys.readouterr()
+    assert said.out == "executed\n" and factor(model) == factor(exported(own, model)) == expected
+    if named is not None:
+        assert ("two networks" in said.err) == bool(named) and all(file in said.err for file in named)
+
+
+def test_a_network_that_cannot_be_built_in_its_package_runs_as_a_script(tmp_path):
+    sys.path.append(str(tmp_path))
+    write({"config.py": "", "zoo/config.py": THREE, "zoo/blocks.py": "", "zoo/__init__.py": ""})
+    write({"zoo/net.py": network("logits * config.FACTOR", "import zoo.blocks, config")})
+    assert factor(built("zoo/net.py:Net")[1]) == 3
+
+
+@pytest.mark.mpi
+def test_a_worker_needs_only_the_path_of_its_parent_to_unpickle_exported_models(loaded_python, tmp_path):
+    """That is what "spawn" passes on. The first two exports have the same code, which draws by their seeds."""
+    drawn = "FACTOR = torch.rand(1).item()"
+    write({"net.py": network("logits * FACTOR, None", drawn), "zoo/blocks.py": THREE})
+    write({"zoo/net.py": network(lazily="from .blocks import FACTOR")})
+    loaded = []
+    for seed, file in enumerate(["net.py", "net.py", "zoo/net.py"]):
+        forget(tmp_path / file)
+        own = models.of_user(recipe(f"{file}:Net", seed=seed), classes=10, image_size=28, channels=1)
+        loaded.append(exported(own, own.build(), f"exported-{seed}"))
+    torch.save([(model, IMAGES, model(IMAGES)) for model in loaded], "sent.pt")
+    check = "all(model(x).allclose(y) for model, x, y in torch.load('sent.pt', weights_only=False))"
+    write({"worker.py": f"import sys, torch; sys.path[:] = {sys.path}; print({check})"})
+    assert run([loaded_python, "worker.py"], HUNG, 0, cwd=tmp_path).stdout == "True\n"
 
 
 @pytest.mark.parametrize("file", ["net.py", "outer.py"])
@@ -318,8 +385,10 @@ def test_an_exported_model_is_unpickled_by_a_process_that_has_loaded_the_export(
     write({"net.py": network("3 * logits, None"), "outer.py": "from net import Net"})
     own, model = built(f"{file}:Net")
     finders = list(sys.meta_path)
+    path = list(sys.path)
     ensemble = pickle.dumps([exported(own, model), exported(own, model)])
     sys.meta_path[:] = finders
+    sys.path[:] = path
     for name in [name for name in sys.modules if name.startswith("exported_network_")]:
         del sys.modules[name]
     exported(own, model, "moved")
@@ -342,7 +411,7 @@ def test_exports_share_no_modules_with_each_other_or_with_the_script(tmp_path):
         sys.modules["layers"].FACTOR = 7  # it now stands for the script's own
         path = [*sys.path]
         loaded.append(exported(own, model, f"exported-{number}"))
-        assert sys.modules["layers"].FACTOR == 7 and sys.path == path
+        assert sys.modules["layers"].FACTOR == 7 and sys.path[:-1] == path
     assert [factor(model) for model in loaded] == [2, 3]
 
 

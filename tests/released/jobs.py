@@ -29,9 +29,11 @@ def launch(source: Path, folder: Path, *words: object, is_elastic: bool = False)
     run(source, folder, command)
 
 
-def run(source: Path, folder: Path, command: list[str]) -> subprocess.CompletedProcess[str]:
+def run(source: Path, folder: Path, command: list[str], is_on_path: bool = False) -> subprocess.CompletedProcess[str]:
     env = environment() | {"PYTHONPATH": os.fspath(source), "XDG_CACHE_HOME": os.fspath(folder.parent / "cache")}
-    if source != REPOSITORY:
+    if is_on_path:
+        env["PYTHONPATH"] += f":{folder}"
+    if source != REPOSITORY or is_on_path:  # a fork reads PYTHONPATH only then
         env["TESTS_REIMPORT"] = "1"
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=HUNG)
     assert done.returncode == 0, f"{' '.join(command)}\n{done.stdout[-2000:]}\n{done.stderr[-4000:]}"

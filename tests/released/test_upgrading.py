@@ -1,5 +1,8 @@
 """Commands and subclasses that were written for an earlier release need no change."""
 
+import shutil
+
+import numpy as np
 import pytest
 import torch
 import yaml
@@ -13,6 +16,8 @@ from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.storage import upgrade
+from horovod_dpsgd.training.storage.data_record import DataRecord, Part, file_digest
+from horovod_dpsgd.training.storage.own_files import RECORDS
 
 KEYS = dict(task="folder", model="mlp", lr=1, batch_size=2, max_steps=1)
 STORED = KEYS | {"format": 13, "legacy": ["full_decoding"]}
@@ -64,6 +69,26 @@ def test_a_run_of_whisper_keeps_its_batch_and_its_loss(tmp_path):
 def test_init_from_keeps_what_decides_on_classes_and_splits(command, recipe):
     assert command(f"{recipe} --init-from old").legacy == ["format_13_layouts", "unseeded_task"]
     assert command(f"{recipe} --init-from old --set legacy=[]").legacy == []
+
+
+@pytest.mark.parametrize("has_record", [False, True])
+def test_init_from_keeps_old_rules_only_for_the_old_data(command, has_record, tmp_path):
+    for folder, content in {"pets": "old", "copy": "old", "other": "new", "moved/pets": "old"}.items():
+        (tmp_path / folder).mkdir(parents=True)
+        (tmp_path / folder / "0.png").write_text(content)
+    (tmp_path / "old/config.yaml").write_text(yaml.safe_dump(STORED | {"data_dir": "pets"}))
+    if has_record:
+        part = Part("train", "", np.array([b"0.png"]), np.zeros(1), np.array([file_digest(b"pets/0.png")], np.uint64))
+        (tmp_path / "old" / RECORDS).mkdir()
+        DataRecord((), part, part).save(tmp_path / "old" / RECORDS)
+
+    def kept(folder):
+        return command(f"--init-from old --data-dir {folder}").legacy
+
+    assert kept("pets") and kept("copy") and not kept("other")
+    assert kept("other --set model=net.py:make") == ["unseeded_task"]
+    shutil.rmtree("pets")
+    assert kept("moved/pets") and not kept("other")
 
 
 @pytest.mark.parametrize("base", NAMES)

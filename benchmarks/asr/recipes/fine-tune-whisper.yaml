@@ -16,7 +16,8 @@ warmup_epochs: 0.1
 decay: cosine
 clip_norm: 1.0
 batch_size: 16
-min_rank_batch: 4           # so batch_size grows beyond 4 ranks, if that leaves at least 1,000 steps
+min_rank_batch: 4           # so batch_size grows beyond 4 ranks
+enough_steps: 1000          # but only as far as the run keeps so many steps
 epochs: 3
 
 log_every: 10

@@ -18,7 +18,7 @@ from benchmarks.cv.loading.pixels import Ranges
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import bar
 from horovod_dpsgd.training.storage.data_changes import Samples
-from horovod_dpsgd.training.storage.data_record import UNKNOWN, digest
+from horovod_dpsgd.training.storage.data_record import UNKNOWN, file_digest
 
 SUFFIXES = (  # first those of torchvision, then others that Pillow decodes
     ".jpg", ".jpeg", ".png", ".ppm", ".bmp", ".pgm", ".tif", ".tiff", ".webp",
@@ -26,9 +26,6 @@ SUFFIXES = (  # first those of torchvision, then others that Pillow decodes
 )  # fmt: skip
 INSPECTED = 16  # images of each part that are decoded before training starts
 ARRAYS = ("files", "labels", "digests", "groups")
-BLOCK = 2**14  # bytes
-BLOCKS = 16  # the most blocks of a file that its digest covers
-COMPRESSED = (b"\xff\xd8", b"\x89PNG")  # how JPEG and PNG begin. Any change to the pixels shows in their size or end
 
 
 @dataclass(frozen=True)
@@ -149,19 +146,6 @@ def joined(train: ImageFiles, heldout: ImageFiles) -> ImageFiles:
 def spread(size: int, count: int) -> np.ndarray:
     """Return at most `count` indices, evenly spread from 0 to `size` - 1."""
     return np.arange(size) if size <= count else np.linspace(0, size - 1, count).astype(int)
-
-
-def file_digest(path: Path | bytes) -> int:
-    """Return a digest of a file's size and of some blocks, as reading all photos would take as long as an epoch."""
-    try:
-        with open(path, "rb", buffering=0) as file:
-            size = os.fstat(file.fileno()).st_size
-            first = file.read(BLOCK)
-            more = min(size // BLOCK, 1 if first.startswith(COMPRESSED) else BLOCKS - 1)
-            others = [os.pread(file.fileno(), BLOCK, (size - BLOCK) * (k + 1) // more) for k in range(more)]
-    except OSError:  # `read` reports the reason
-        return UNKNOWN
-    return digest(b"".join([b"%d " % size, first, *others]))
 
 
 def with_ranges(parts: Sequence[ImageFiles]) -> list[ImageFiles]:

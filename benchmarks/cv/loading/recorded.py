@@ -14,11 +14,18 @@ import numpy as np
 from benchmarks.common.loading import splits
 from benchmarks.common.wording import abridged
 from benchmarks.cv.loading import holding_out, layouts
-from benchmarks.cv.loading.image_files import ImageFiles, file_digest, joined, spread, with_ranges
+from benchmarks.cv.loading.image_files import ImageFiles, joined, spread, with_ranges
 from benchmarks.cv.loading.layouts import LayoutOptions
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training.storage.data_changes import Changes, Samples, are_many, are_renamed
-from horovod_dpsgd.training.storage.data_record import UNKNOWN, DataRecord, Part, TrainedSamples, are_complete
+from horovod_dpsgd.training.storage.data_record import (
+    UNKNOWN,
+    DataRecord,
+    Part,
+    TrainedSamples,
+    are_complete,
+    file_digest,
+)
 
 CHECKED = 500  # files of each part that a resume reads. If one of them has changed, it reads all
 

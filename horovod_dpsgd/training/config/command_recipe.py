@@ -65,7 +65,7 @@ def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, els
         overrides = not_inherited | overrides
     recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)
     if recipe.init_from and not refuses_legacy:
-        inherited = earlier_runs.inherited_legacy(recipe.init_from)
+        inherited = earlier_runs.inherited_legacy(recipe.init_from, recipe)
         recipe.legacy = recipe.legacy + [name for name in inherited if name not in recipe.legacy]
     return recipe
 

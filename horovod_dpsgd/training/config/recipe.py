@@ -33,11 +33,10 @@ WATCHING = {
 # May change on resuming
 FREE = LENGTHS | WATCHING | {
     "format", "data_dir", "accumulate", "auto_accumulate", "auto_topology", "fast_kernels", "stall_timeout",
-    "slow_learner", "jitter", "auto_keys", "auto_choice", "auto_hosts",
+    "slow_learner", "jitter", "auto_keys", "auto_choice", "auto_hosts", "enough_steps",
 }  # fmt: skip
 FREE_OPTIONS = {"data_options": "workers", "model_options": "activation_checkpointing"}
 LARGE_RANK_BATCH = 128  # from here on, rounding to a multiple of 8 changes a batch by at most 3 %
-ENOUGH_STEPS = 1000  # min_rank_batch does not shorten a run below this
 ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machine
 
 
@@ -129,6 +128,7 @@ class Recipe(BaseModel):
     # Batch size, length and learning rate schedule
     batch_size: int = Field(gt=0)  # global: of all learners together
     min_rank_batch: int | None = Field(None, gt=0)  # lets a new run change batch_size: see `fit_batch`
+    enough_steps: int | None = Field(None, gt=0)  # min_rank_batch does not shorten a run in epochs below this
     accumulate: int = Field(1, gt=0)  # micro-batches per step (gradient accumulation)
     auto_accumulate: bool = False  # raise it until a step fits the GPUs; the commands do so unless accumulate is set
     epochs: float | None = Field(None, gt=0, le=1e6)
@@ -376,9 +376,9 @@ class Recipe(BaseModel):
 
     def _batch_limit(self, samples: float) -> float:
         """Return how far `min_rank_batch` may raise the batch. In a given number of epochs, that costs steps."""
-        if self.epochs is None:
+        if self.epochs is None or self.enough_steps is None:
             return math.inf
-        steps = min(ENOUGH_STEPS, self.max_steps or ENOUGH_STEPS)
+        steps = min(self.enough_steps, self.max_steps or self.enough_steps)
         return samples / math.ceil(steps / self.epochs)
 
     def check_learners(self, size: int, resumed: bool = False) -> None:

@@ -40,6 +40,7 @@ def load(
     * The device "auto" leaves that key unset. A resumed run then keeps its device.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
     * An overridden batch_size or accumulate is final: it drops min_rank_batch or auto_accumulate.
+      Likewise, an overridden min_rank_batch drops enough_steps.
     * Another model drops the file's model_options, except for `TUNING` and, with built-in adapters, `LORA`.
       A pretrained one drops its tokenizer too. A model FILE.py:NAME drops them all.
 
@@ -80,6 +81,8 @@ def load(
         keys.pop("decay_epochs", None)
     if overrides.get("epochs") and keys.get("min_rank_batch"):
         keys["min_rank_batch"] = 1  # a larger batch would leave fewer steps
+    if "min_rank_batch" in overrides:
+        keys.pop("enough_steps", None)
     for key, value in overrides.items():
         keys[key] = _merged(keys.get(key), value)
     if keys.get("device") == "auto":

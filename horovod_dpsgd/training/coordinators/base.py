@@ -18,6 +18,7 @@ from horovod_dpsgd.pytorch.batches import Batch, to_device
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_alone, evaluate_together
 from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.same_heldout import Sketches
 from horovod_dpsgd.training.task import Part, Sampler
 
 StepBatches = tuple[int, list[Batch]]  # the job's step, and this rank's micro-batches of it
@@ -142,13 +143,13 @@ class Coordinator(ABC):
         """Return the context of long work before the first step. It yields the ranks that can share that work."""
         return nullcontext(self.learners)
 
-    def evaluate(self, part: str, advance: Advance) -> Heldout:
+    def evaluate(self, part: str, advance: Advance, sketches: Sketches) -> Heldout:
         """Evaluate the model on a part of the task's data, of which each rank of the job takes a shard."""
-        return self.evaluate_on(self.learners, part, advance)
+        return self.evaluate_on(self.learners, part, advance, sketches)
 
-    def evaluate_on(self, ranks: Learners, part: str, advance: Advance) -> Heldout:
+    def evaluate_on(self, ranks: Learners, part: str, advance: Advance, sketches: Sketches = None) -> Heldout:
         """Like `evaluate`, among these ranks only. They must be whole learners, none of which can leave."""
-        return evaluate_together(self.state.model, self.task, ranks, part, advance)
+        return evaluate_together(self.state.model, self.task, ranks, part, advance, sketches=sketches)
 
     @abstractmethod
     def final_measurements(self, heldout: Heldout) -> dict[str, Any]:
@@ -161,8 +162,11 @@ class Coordinator(ABC):
     def _evaluate_alone(self) -> Heldout:
         """Evaluate this rank's own model on all held-out data. Not collective."""
         samples = self.task.heldout_samples
-        with self.state.log.aside("evaluating the learners' own models", samples, "sample") as advance:
-            return evaluate_alone(self.state.model, self.task, advance)
+        with (
+            self.state.heldout_check.watching_alone() as sketches,
+            self.state.log.aside("evaluating the learners' own models", samples, "sample") as advance,
+        ):
+            return evaluate_alone(self.state.model, self.task, advance, sketches)
 
     # Storage
 

@@ -26,7 +26,8 @@ from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupt
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_among_living
 from horovod_dpsgd.training.measured import mean, median
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.startup import consistency, same_data, same_heldout
+from horovod_dpsgd.training.same_heldout import Sketches
+from horovod_dpsgd.training.startup import consistency, same_data
 from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, upgrade
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog
 from horovod_dpsgd.training.task import Batch, Part
@@ -190,8 +191,8 @@ class ElasticCoordinator(Coordinator):
         with self._run.busy():
             yield self.learners.fixed_group.without_timeout()
 
-    def evaluate(self, part: str, advance: Advance) -> Heldout:
-        return evaluate_among_living(self.state.model, self.task, self.learners, part, advance)
+    def evaluate(self, part: str, advance: Advance, sketches: Sketches) -> Heldout:
+        return evaluate_among_living(self.state.model, self.task, self.learners, part, advance, sketches)
 
     def final_measurements(self, heldout: Heldout) -> dict[str, Any]:
         size = self.learners.size
@@ -252,7 +253,6 @@ class ElasticCoordinator(Coordinator):
             "classes": pack_json(self.task.class_names),
             "recipe": self._shaping_keys(),
             "data": self.task.known_by(),
-            "heldout": pack_json(self.state.heldout_sketch),
             "base": pack_json(self._base),
             "attendance": self._attendance.state_dict(),
         }
@@ -265,8 +265,6 @@ class ElasticCoordinator(Coordinator):
             if saved["recipe"].get(key, value) != value:
                 raise RecipeError(f"the run has {key} {saved['recipe'][key]!r}, but this host has {value!r}")
         self.state.check_resume("the job's state", saved["step"], saved["data"], unpack_json(saved["classes"]))
-        if self.learners.fixed_group.rank == 0:
-            same_heldout.warn_if_other(self.state.heldout_sketch, unpack_json(saved["heldout"]))
         frozen_base.check(unpack_json(saved["base"]), self._base)
         self._attendance.load_state_dict(saved["attendance"])
         self.state.load_state_dict(saved)

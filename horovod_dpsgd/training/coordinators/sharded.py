@@ -28,6 +28,7 @@ from horovod_dpsgd.training import sharding
 from horovod_dpsgd.training.coordinators.base import Interval
 from horovod_dpsgd.training.coordinators.fixed import LockstepCoordinator
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together
+from horovod_dpsgd.training.same_heldout import Sketches
 from horovod_dpsgd.training.storage import best_model, checkpoint, shard_files
 
 State = dict[str, Any]
@@ -70,8 +71,8 @@ class ShardedCoordinator(LockstepCoordinator):
 
     # Reductions
 
-    def evaluate_on(self, ranks: Learners, part: str, advance: Advance) -> Heldout:
-        heldout = evaluate_together(self.state.model, self.task, ranks, part, advance, self._learner.ranks)
+    def evaluate_on(self, ranks: Learners, part: str, advance: Advance, sketches: Sketches = None) -> Heldout:
+        heldout = evaluate_together(self.state.model, self.task, ranks, part, advance, self._learner.ranks, sketches)
         self._learner.refresh()  # without a backward pass, the outermost weights would stay gathered and grow stale
         return heldout
 

@@ -1,4 +1,4 @@
-"""Run a check on the user's code in a forked process, so that the objects which are trained cannot notice it.
+"""Run a check on the user's network in a forked process, so that the objects which are trained cannot notice it.
 
 Like a worker of a DataLoader, that process has one thread, and cannot use a GPU.
 """
@@ -7,14 +7,13 @@ import fcntl
 import os
 import signal
 import stat
-import sys
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
-from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
+from torch.overrides import TorchFunctionMode
 
 from horovod_dpsgd.system.processes import end_with_parent
 
@@ -39,7 +38,8 @@ def call(check: Callable[[], Result]) -> Result:
             _answer(check, sender)
         try:
             sender.close()
-            _wait(receiver, child)
+            if not receiver.poll(TIMEOUT):
+                raise CheckFailed(f"it took more than {TIMEOUT:g} seconds")
             result: Result | CheckFailed = receiver.recv()
         except EOFError:
             raise CheckFailed("its process has crashed") from None
@@ -52,33 +52,31 @@ def call(check: Callable[[], Result]) -> Result:
     return result
 
 
-def bytes_written(process: int) -> int:
-    """Return how much a process has written to disks, or 0 if the kernel does not count that."""
-    try:
-        lines = Path(f"/proc/{process}/io").read_text().splitlines()
-    except OSError:
-        return 0
-    return sum(int(line.split()[1]) for line in lines if line.startswith("write_bytes:"))
+class _OnCpu(TorchFunctionMode):
+    """Keeps tensors on the CPU where the user's code names a GPU, as with a global `device = "cuda"`."""
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function is torch.Tensor.cuda:
+            return args[0]
+        named = {key: _cpu_for_gpu(value) for key, value in (kwargs or {}).items()}
+        return function(*map(_cpu_for_gpu, args), **named)
 
 
-def _wait(receiver: Connection, child: int) -> None:
-    """Wait for the answer. A process that is still writing gets more time, or training would find half of its files."""
-    written = 0
-    while not receiver.poll(TIMEOUT):
-        before = written
-        written = bytes_written(child)
-        if written == before:
-            raise CheckFailed(f"it took more than {TIMEOUT:g} seconds")
+def _cpu_for_gpu(argument: Any) -> Any:
+    is_gpu = isinstance(argument, str | torch.device) and str(argument).partition(":")[0] == "cuda"
+    return "cpu" if is_gpu else argument
 
 
 def _answer(check: Callable[[], object], sender: Connection) -> NoReturn:
     try:
         end_with_parent()
         _detach_files(keep=sender.fileno())
-        sys.dont_write_bytecode = True  # `bytes_written` should count only the files of the user's code
         torch.set_num_threads(1)  # OpenMP would wait for the threads of the parent
-        torch.cuda.is_available = lambda: False  # CUDA fails after a fork, also for a loader's pin_memory
-        sender.send(check())
+        os.environ["TOKENIZERS_PARALLELISM"] = "false"  # and so would a tokenizer
+        torch.cuda.is_available = lambda: False  # CUDA fails after a fork
+        with _OnCpu():
+            result = check()
+        sender.send(result)
     except Exception as error:  # the user's code may raise anything
         reason = str(error).strip().partition("\n")[0]
         sender.send(CheckFailed(f"{type(error).__name__}: {reason}"))

@@ -21,7 +21,7 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recorded_task import RecordedTask
 from horovod_dpsgd.training.shardable_task import ShardableTask
-from horovod_dpsgd.training.startup import batch_norm, device, kernels, same_data, same_heldout, seeded
+from horovod_dpsgd.training.startup import batch_norm, device, kernels, same_data, seeded
 from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
@@ -74,7 +74,6 @@ def prepare(
                 ranks.by_first(partial(_restore_files, folder, recipe, task))
             return None
     trainer = Trainer(recipe, task, learners, folder, manifest, requests)
-    trainer.state.heldout_sketch = same_heldout.check(task, recipe, learners, folder)
     if recipe.amp:
         kernels.check_recurrent_layers(trainer.model, warn_once)
     if leader:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import io
 import json
+import os
 import uuid
 import zlib
 from pathlib import Path
@@ -20,12 +21,28 @@ from horovod_dpsgd.training.storage.own_files import RECORDS
 FILE = "data.npz"
 UNKNOWN = 0  # in place of the digest of a sample that was not read
 PROBES = 64  # samples of each part that are read if not all of them are
+BLOCK = 2**14  # bytes
+BLOCKS = 16  # the most blocks of a file that its digest covers
+COMPRESSED = (b"\xff\xd8", b"\x89PNG")  # how JPEG and PNG begin. Any change to the pixels shows in their size or end
 READING_ERRORS = (OSError, ValueError, KeyError, TypeError, EOFError, BadZipFile, zlib.error)
 
 
 def digest(content: bytes) -> int:
     """Return 64 bits by which a sample is recognized under any name."""
     return int.from_bytes(hashlib.sha256(content).digest()[:8], "little")
+
+
+def file_digest(path: Path | bytes) -> int:
+    """Return a digest of a file's size and of some blocks, as reading all photos would take as long as an epoch."""
+    try:
+        with open(path, "rb", buffering=0) as file:
+            size = os.fstat(file.fileno()).st_size
+            first = file.read(BLOCK)
+            more = min(size // BLOCK, 1 if first.startswith(COMPRESSED) else BLOCKS - 1)
+            others = [os.pread(file.fileno(), BLOCK, (size - BLOCK) * (k + 1) // more) for k in range(more)]
+    except OSError:  # `read` reports the reason
+        return UNKNOWN
+    return digest(b"".join([b"%d " % size, first, *others]))
 
 
 def is_among(digests: np.ndarray, others: np.ndarray) -> np.ndarray:

@@ -25,6 +25,7 @@ IS_OWN = Path(own_files.RECORDS, "export-is-own")  # exists if that folder had n
 TENSORS = "tensors.json"  # the state dict's key for each exported tensor
 LOADING = "loading.json"  # the task's `loading_code` for a "folder" and for a single "file"; written last
 CONVERSIONS = "conversions.json"  # how transformers changed the layout of the base model's tensors when it loaded them
+NETWORK_CHOICES = "exported_network/choices.json"  # how a user's network was imported, and whether it is padded
 USAGE = "usage.py"  # in an export: the code that loads it
 CLASSES = "classes.json"
 CLASS_CHECKSUMS = "class-checksums.json"  # of samples, by which a task recognizes a class that was renamed
@@ -179,6 +180,13 @@ def loading_code(run: Path, single_file: bool) -> str:
         return ""
     stored = upgrade.loading_code(_read(run / FOLDER / LOADING), run / FOLDER / LOADING)
     return (stored["file" if single_file else "folder"] or "").strip()
+
+
+def network_choices(run: Path) -> dict[str, Any]:
+    """Return how a run has built the user's network. It is empty if the run has no such network."""
+    if (run / FOLDER / NETWORK_CHOICES).is_file():
+        return dict(_read(run / FOLDER / NETWORK_CHOICES))
+    return upgrade.network_choices(loading_code(run, single_file=True))
 
 
 def add_usage(run: Path, weights: Path, single_file: bool) -> str:

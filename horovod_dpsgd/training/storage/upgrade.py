@@ -9,6 +9,7 @@ leave alone what is there already.
 
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -179,14 +180,10 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
         10: to_10,
         11: _adding(step=0, best=None),
         14: partial(_with_upgraded_recipe, _recipe_to_14),
-        15: _elastic_state_to_15,
+        15: partial(_with_upgraded_recipe, _recipe_to_15),
         17: partial(_with_upgraded_recipe, _recipe_to_17),
     }
     return _apply(steps, state, "the job's state")
-
-
-def _elastic_state_to_15(state: Keys) -> Keys:
-    return {"heldout": pack_json({})} | _with_upgraded_recipe(_recipe_to_15, state)
 
 
 def _with_upgraded_recipe(step: Callable[[Keys], Keys], state: Keys) -> Keys:
@@ -215,6 +212,31 @@ def _correct_code(keys: Keys) -> Keys:
     for pattern, replacement in CORRECTIONS.items():
         keys = {kind: re.sub(pattern, replacement, keys[kind] or "") for kind in ("folder", "file")}
     return keys
+
+
+def network_choices(code: str) -> Keys:
+    """Return how a run up to format 19 has built the user's network, which only its loading code shows."""
+    if "make_network" not in code:
+        return {}
+    has_copies = "make_network = copies." in code  # 0.8.0 had none, and imported only plain scripts
+    is_plain = "# as a plain script" in code or not has_copies
+    return {"import": "plain script" if is_plain else "package", "is_padded": "drop_spare_logits" in code}
+
+
+def heldout_sketch(keys: Keys, path: Path) -> Keys:
+    """Upgrade the sketch of a task's held-out data."""
+    return _apply({20: _heldout_sketch_to_20}, keys, path)
+
+
+def _heldout_sketch_to_20(keys: Keys) -> Keys:
+    """Until then it had the first samples of one shard, under keys such as "shard 0 of 4: FIELD"."""
+    shards = 1
+    fields: Keys = {}
+    for key, projections in keys.items():
+        shard, _, name = key.partition(": ")
+        shards = int(shard.removeprefix("shard 0 of "))
+        fields[name] = [list(Counter(projections).items()), []]
+    return {"is_whole": False, "shards": shards, "fields": fields}
 
 
 def _apply(steps: Mapping[int, Callable[[Keys], Keys]], keys: Keys, origin: Path | str) -> Keys:

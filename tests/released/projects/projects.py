@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
-from conftest import python_with_pytorch
+from conftest import REPOSITORY, python_with_pytorch
 from PIL import Image
 
 from benchmarks.measurements.harness import mpi
@@ -29,12 +29,16 @@ class Project(NamedTuple):
         commands: The arguments of `python` for each command. {source} stands for the folder of the version.
         ranks: How many run the first command.
         right: The release whose answer counts where they disagree.
+        is_ambiguous: Whether its network depends on the way of importing it, of which only later releases warn.
+        is_on_path: Whether its folder is on PYTHONPATH.
     """
 
     folder: str
     commands: list[str]
     ranks: int = 1
     right: str | None = None
+    is_ambiguous: bool = False
+    is_on_path: bool = False
 
 
 def task(name: str, options: str = "", *further: str, **keys) -> Project:
@@ -52,6 +56,7 @@ PROJECTS = {
     "resumed task": task("Plain", "--set momentum=0.9", "train.py --output run --resume --max-steps 12"),
     "continued task": task("Plain", "--output first", "train.py --output run --init-from first"),
     "kept loader": task("KeptLoader", ranks=2, right="0.8.0"),
+    "cache on disk": task("Caching", right="0.8.0"),
     "open file": task("OpenFile"),
     "random split": task("RandomSplit", right="0.9.0"),
     "fields of two sizes": task("TwoSizes", "--set accumulate=2", right="0.8.0"),
@@ -62,7 +67,13 @@ PROJECTS = {
     "class with options": network("convolutions.py:Net", "--set model_options.width=3", ranks=2),
     "cached backbone": network("backbone.py:make", right="0.8.0"),
     "import of a neighbor": network("models/neighbor.py:make", "", f"{EVALUATE} --model models/neighbor.py:make"),
-    "fallback import": network("models/fallback.py:make", right="0.8.0"),
+    "fallback import": network("models/fallback.py:make", right="0.8.0", is_ambiguous=True),
+    "fallback in code/": network("code/net.py:make", right="0.8.0"),
+    "fallback in a dotted folder": network("mlp-2.1/net.py:make", right="0.8.0"),
+    "fallback in a broken package": network("zoo/net.py:make", right="0.8.0"),
+    "optional relative import": network("models/optional_relative.py:make", right="0.9.0", is_ambiguous=True),
+    "optional absolute import": network("models/optional_absolute.py:make", right="0.9.0", is_ambiguous=True),
+    "root on the path": network("models/absolute.py:make", right="0.9.0", is_ambiguous=True, is_on_path=True),
     "absolute import": network("models/absolute.py:make", right="0.9.0"),
     "relative import": network("models/relative.py:make", right="0.9.0"),
     "appended path": network("models/appended.py:make", right="0.8.0"),
@@ -82,9 +93,11 @@ def answer(project: Project, source: Path, folder: Path) -> dict[str, list]:
     for index, command in enumerate(project.commands):
         launcher = mpi.mpirun(project.ranks) if index == 0 and project.ranks > 1 else []
         words = [word.format(source=source) for word in command.split()]
-        done = jobs.run(source, folder, [*launcher, python_with_pytorch(), *words])
+        done = jobs.run(source, folder, [*launcher, python_with_pytorch(), *words], project.is_on_path)
         lines += sorted((done.stdout + done.stderr).splitlines())  # ranks print in any order
-    return printed(lines) | stored(folder)
+    others = [line for line in lines if "may give two networks" not in line]
+    assert source != REPOSITORY or (others != lines) == project.is_ambiguous, lines
+    return printed(others) | stored(folder)
 
 
 def write_images(folder: Path) -> None:

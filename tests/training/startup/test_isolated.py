@@ -3,9 +3,9 @@
 import os
 import socket
 import threading
-import time
 
 import pytest
+import torch
 
 from horovod_dpsgd.training.startup import isolated
 
@@ -37,7 +37,16 @@ def test_a_check_that_hangs_is_ended(monkeypatch):
         isolated.call(threading.Event().wait)
 
 
-def test_a_check_that_still_writes_is_not_ended(monkeypatch):
-    monkeypatch.setattr(isolated, "TIMEOUT", 0)
-    monkeypatch.setattr(isolated, "bytes_written", lambda _: time.monotonic_ns())
-    assert isolated.call(lambda: time.sleep(0.02)) is None
+def test_code_that_names_a_gpu_runs_on_the_cpu():
+    def check():
+        layer = torch.nn.Linear(2, 1).to("cuda").cuda()
+        return layer(torch.ones(2, device=torch.device("cuda:0"))).to("cuda").device.type
+
+    assert isolated.call(check) == "cpu"
+
+
+def test_a_tokenizer_does_not_wait_for_the_threads_of_the_parent(monkeypatch):
+    tokenizers = pytest.importorskip("tokenizers")
+    monkeypatch.setenv("TOKENIZERS_PARALLELISM", "true")
+    tokenizer = tokenizers.Tokenizer(tokenizers.models.WordLevel({"a": 0}, "a"))
+    assert len(tokenizer.encode_batch(["a"] * 99)) == isolated.call(lambda: len(tokenizer.encode_batch(["a"] * 99)))

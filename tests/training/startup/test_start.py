@@ -66,6 +66,13 @@ def test_a_recipe_in_epochs_raises_its_batch_only_if_enough_steps_remain(samples
     assert recipe.batch_size == batch
 
 
+def test_a_users_min_rank_batch_holds_however_few_steps_remain(tmp_path):
+    (tmp_path / "own.yaml").write_text("{task: t, model: m, lr: 1, batch_size: 2, min_rank_batch: 8, epochs: 1}")
+    assert settled("--recipe own", 2, tmp_path, samples=400).batch_size == 16
+    words = "--recipe fine-tune-whisper --set min_rank_batch=2"
+    assert settled(words, 16, REPOSITORY / "benchmarks/asr/recipes", samples=270).batch_size == 32
+
+
 def test_a_built_in_recipe_resumes_a_run_that_lacks_its_new_options_by_any_path(tmp_path):
     stored = settled("--recipe fine-tune-chat", 2, NLP)
     del stored.data_options["equal_token_weights"]

@@ -57,6 +57,22 @@ class KeptLoader(Plain):
         return iter(self.loader)
 
 
+class Caching(Plain):
+    """It stores the batches while it first yields them."""
+
+    def shard_batches(self, part, shard, shards):
+        with Path("calls").open("a") as calls:
+            print(f"project: call {calls.tell()}")
+            calls.write(".")
+        cached = sorted(Path().glob("batch-*.pt"))
+        if cached:
+            yield from map(torch.load, cached)
+            return
+        for index, batch in enumerate(super().shard_batches(part, shard, shards)):
+            torch.save(batch, f"batch-{index:02}.pt")
+            yield batch
+
+
 class OpenFile(Plain):
     """Each evaluation reads on in a file."""
 
