@@ -263,8 +263,7 @@ def horovodrun(loaded_python: str) -> Job:
 
     def job(n: int, hosts: str, script: Path | str, *arguments: object, status: int | None = 0):
         words = [str(word) for word in (script, *arguments)]
-        launcher = [loaded_python, shutil.which("horovodrun")]  # it imports PyTorch too
-        return run([*launcher, "-np", str(n), "-H", hosts, loaded_python, *words], HUNG, status)
+        return run(["horovodrun", "-np", str(n), "-H", hosts, loaded_python, *words], HUNG, status)
 
     return job
 

@@ -256,9 +256,10 @@ def flags(library: str, hosts: Sequence[str], cores: int, env: Collection[str], 
         options += [mca, *(f"-x {name}" for name in env)]
         arguments = f' --mpi-args="{mca}"'
         exported = "".join(f"OMPI_MCA_{name}={value} " for name, value in parameters.items())
+    per_host = f"--ntasks-per-node={max(slots.values())}"  # or Slurm fills the first host
     commands = [
         f"  mpirun -np {n} {' '.join([where, *options])} python TRAIN.py",
         f"  horovodrun -np {n} -H {on}{arguments} python TRAIN.py",
-        f"  {exported}srun --mpi={plugin} -N {len(slots)} -n {n} --cpus-per-task={cores} python TRAIN.py",
+        f"  {exported}srun --mpi={plugin} -N {len(slots)} -n {n} {per_host} --cpus-per-task={cores} python TRAIN.py",
     ]
     return "\n".join(["\nFlags to use on this cluster:", *commands, *hints])

@@ -204,7 +204,7 @@ def test_flags_on_one_host() -> None:
     mpirun, horovodrun, srun, *hints = lines[2:]
     assert mpirun == "  mpirun -np 3 -H localhost:3 --bind-to none --map-by slot python TRAIN.py"
     assert horovodrun == "  horovodrun -np 3 -H localhost:3 python TRAIN.py"
-    assert srun == "  srun --mpi=pmix -N 1 -n 3 --cpus-per-task=2 python TRAIN.py"
+    assert srun == "  srun --mpi=pmix -N 1 -n 3 --ntasks-per-node=3 --cpus-per-task=2 python TRAIN.py"
     assert any('--hostfile "$PBS_NODEFILE"' in line for line in hints)
     assert not any("btl_tcp_if_include" in line for line in hints)
 
@@ -244,7 +244,7 @@ def test_flags_for_open_mpi_4_talk_ucx_into_tcp() -> None:
 def test_flags_for_mpich() -> None:
     lines = findings.flags(MPICH, HOSTS, 2, ["PATH"], False, True).splitlines()[2:]
     assert lines[0] == "  mpirun -np 4 -hosts host1:2,host2:2 python TRAIN.py"
-    assert lines[2] == "  srun --mpi=pmi2 -N 2 -n 4 --cpus-per-task=2 python TRAIN.py"
+    assert lines[2] == "  srun --mpi=pmi2 -N 2 -n 4 --ntasks-per-node=2 --cpus-per-task=2 python TRAIN.py"
     assert any("plugin pmi2" in line for line in lines) and any('-f "$PBS_NODEFILE"' in line for line in lines)
 
 

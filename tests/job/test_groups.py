@@ -1,5 +1,6 @@
 """By what learners are connected, and where they meet."""
 
+import os
 from types import SimpleNamespace
 from unittest import mock
 
@@ -70,3 +71,16 @@ def test_gpus_are_told_apart_without_a_uuid(monkeypatch):
     for other, expected in (("2", True), ("3", False)):
         group = SimpleNamespace(node=0, size=2, gather=lambda own, _, other=other: [unpacked(own), (0, other)])
         assert torch_distributed.can_use_nccl(group, torch.device("cuda", 0)) == expected
+
+
+@pytest.mark.parametrize(
+    ("others", "warns"), [({}, True), ({"SLURM_STEP_NUM_TASKS": "1"}, False), ({"MPI_LOCALNRANKS": "2"}, False)]
+)
+def test_a_script_in_the_shell_of_srun_says_for_whom_it_waits(others, warns, caplog):
+    variables = SLURM | {"SLURM_PROCID": "0", "SLURM_PTY_PORT": "1"} | others
+    with (
+        mock.patch.dict(os.environ, variables, clear=True),
+        mock.patch.object(find, "_has_rendezvous"),
+        mock.patch.object(find.torch_distributed, "everyone", side_effect=lambda: caplog.text),
+    ):
+        assert ("srun --pty" in find.find()) == warns

@@ -217,6 +217,41 @@ def test_horovodrun_takes_tcp_if_the_hosts_cards_differ(horovodrun, capsys, card
     assert "host1: mlx5_core" in line and f"host2: {named}" in line
 
 
+@pytest.mark.parametrize(
+    ("limits", "capabilities", "is_tcp"),
+    [((-1, 2**16), 0, True), ((2**23, 2**23), 0, True), ((2**23, 2**23), 1 << 14, False), ((-1, 2**30), 0, False)],
+)
+def test_horovodrun_takes_tcp_if_a_host_may_lock_little_memory(horovodrun, capsys, limits, capabilities, is_tcp):
+    components = horovodrun([MELLANOX, MELLANOX], limits=limits, capabilities=capabilities)
+    assert (components == openmpi.TCP_ONLY) == is_tcp == ("ulimit -l" in capsys.readouterr().err)
+
+
+@pytest.mark.parametrize(
+    ("lines", "lsf"),
+    [
+        ("a\nb\na\nb\n", ""),
+        ("# GPUs\na slots=2 max_slots=9\n\nb max-slots=9 slots = 2  # new\r\n", ""),
+        ("a:2\nb:2", "a 1 c 1"),
+        ("", "a 16 b 16"),
+    ],
+)
+def test_horovodrun_finds_the_hosts_of_a_hostfile_or_an_lsf_job(lines, lsf, tmp_path, monkeypatch):
+    launch = pytest.importorskip("horovod.runner.launch")
+    (tmp_path / "hosts").write_text(lines)
+    if lsf:
+        monkeypatch.setenv("LSB_JOBID", "1")
+        monkeypatch.setenv("LSB_MCPU_HOSTS", lsf)
+    monkeypatch.setattr(sys, "argv", ["", "-np", "4", *[f"--hostfile={tmp_path}/hosts"] * bool(lines), "true"])
+    monkeypatch.setattr(launch, "_run_static", lambda args: args.hosts)
+    assert launch._run(launch.parse_args()) == "a:2,b:2"
+
+
+def test_horovodrun_knows_of_mpi_without_loading_pytorch(monkeypatch):
+    util = pytest.importorskip("horovod.common.util")
+    monkeypatch.delattr(util, "_check_extension_lambda")
+    assert util.mpi_built(verbose="not cached")
+
+
 def test_horovodruns_tcp_option_overrides_the_sites_choice(horovodrun):
     assert horovodrun([MELLANOX], {"OMPI_MCA_pml": "ucx"}, file="osc = ucx", tcp=True) == openmpi.TCP_ONLY
 
@@ -234,13 +269,15 @@ def horovodrun(tmp_path, monkeypatch):
 
     monkeypatch.setattr(runner.remote, "get_remote_command", in_folder_of_host)
     monkeypatch.setattr(runner.network, "filter_local_addresses", list)
-    monkeypatch.setattr(runner, "_RDMA_PROBE", runner._RDMA_PROBE.replace("/sys/class/infiniband", "."))
+    probe = runner._RDMA_PROBE.replace("/sys/class/infiniband", ".").replace("/proc/self/", "")
+    probe = probe.replace("resource.getrlimit(resource.RLIMIT_MEMLOCK)", "int(open('limit').read()), None")
+    monkeypatch.setattr(runner, "_RDMA_PROBE", probe)
     monkeypatch.setattr(runner, "is_open_mpi", lambda _env: True)
     monkeypatch.setenv("OMPI_MCA_mca_base_param_files", str(tmp_path / "params.conf"))
     for framework in openmpi.TCP_ONLY:
         monkeypatch.delenv(f"OMPI_MCA_{framework}", raising=False)
 
-    def components(cards, variables=(), mpi_args=None, file="", tcp=False):
+    def components(cards, variables=(), mpi_args=None, file="", tcp=False, limits=(-1, -1), capabilities=0):
         (tmp_path / "params.conf").write_text(f"{file}\n")
         slots = []
         for number, (driver, state) in enumerate(cards, 1):
@@ -250,6 +287,8 @@ def horovodrun(tmp_path, monkeypatch):
             (card / "ports/1/state").write_text(state)
             (card / "device" / driver).mkdir(parents=True)
             (card / "device/driver").symlink_to(driver)
+            (card.parent / "limit").write_text(str(limits[number - 1]))
+            (card.parent / "status").write_text(f"CapEff:\t{capabilities:016x}\n")
             slots.append(f"host{number}:1")
         settings = Settings(num_proc=1, hosts=",".join(slots), extra_mpi_args=mpi_args, tcp_flag=tcp)
         with mock.patch.object(os, "execve") as execve:

@@ -172,7 +172,7 @@ def _refused_together(learners: Learners) -> Iterator[None]:
     except MPI.Exception as error:
         own_refusal = f"MPI refuses a window on {learners.hosts[learners.rank]} ({error})"
         if rdma.active_cards() and rdma.lockable_bytes() < math.inf:
-            own_refusal += f", where {rdma.memory_limit_advice()}"
+            own_refusal += f", where {rdma.memory_limit_advice()}. If messages fail too, use horovodrun --tcp"
     for refusal in learners.gather(own_refusal, WHAT):
         if refusal:
             raise NoWindow(refusal)

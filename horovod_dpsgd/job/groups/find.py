@@ -9,6 +9,7 @@
 | nothing | nobody: there is one |
 """
 
+import logging
 import multiprocessing
 import os
 import re
@@ -21,12 +22,15 @@ from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.groups.group import Group
 from horovod_dpsgd.system import processes
 
+log = logging.getLogger(__name__)
+
 TORCHRUN = "TORCHELASTIC_RUN_ID"
 PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
 
 
 def find() -> Group:
     """Return all learners, as soon as all have started. Raises MachineError if there is no way to connect them."""
+    _warn_in_slurm_shell()
     if TORCHRUN not in os.environ and processes.is_launched() and (group := _launched_by_mpi()):
         return group
     if _has_rendezvous():
@@ -39,6 +43,21 @@ def find() -> Group:
         return mpi.everyone()
     except MachineError:  # a single learner needs no MPI
         return Alone()
+
+
+def _warn_in_slurm_shell() -> None:
+    """Explain the wait in the shell of `srun -n 4 --pty bash`, whose other tasks never run the script.
+
+    `srun -n 4 --pty python train.py` sets the same variables, and there they do. So this process cannot go on alone.
+    """
+    tasks = int(os.environ.get("SLURM_STEP_NUM_TASKS", 1))
+    has_launcher = processes.size_by_pytorch() or any(name in os.environ for name in processes.LOCAL_SIZE_VARIABLES)
+    if "SLURM_PTY_PORT" in os.environ and tasks > 1 and processes.environment_rank() == 0 and not has_launcher:
+        log.warning(
+            "this process waits for the other %d tasks of srun. If you started it in the shell of `srun --pty`, they "
+            "will never come: press Ctrl-C, and start it with mpirun or torchrun, or alone with `mpirun -np 1`",
+            tasks - 1,
+        )
 
 
 def _launched_by_mpi() -> Group | None:
