@@ -8,6 +8,7 @@ Ranks may be in different phases: one has run out of batches, or has skipped a s
 operations begins with a tiny all-reduce of their `RankStatus`. Ranks that are ahead repeat it until all catch up.
 """
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import IntEnum
@@ -19,6 +20,7 @@ from torch import Tensor, distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
+from horovod_dpsgd.algorithms import rank_local
 from horovod_dpsgd.algorithms.gradients import average_gradients, gradient_kinds
 from horovod_dpsgd.algorithms.overlap import OverlappedMean
 from horovod_dpsgd.job.groups import Done, Group
@@ -40,10 +42,12 @@ class Phase(IntEnum):
     """The phases of a training step, in order."""
 
     FORWARD = 0
-    BACKWARD = 1
-    STEP = 2
-    UPDATE = 3
-    JOIN = 4
+    BUFFERS = 1
+    BACKWARD = 2
+    SYNCHRONIZE = 3  # Horovod's `synchronize()`
+    STEP = 4
+    UPDATE = 5
+    JOIN = 6
 
 
 class RankStatus(NamedTuple):
@@ -72,6 +76,9 @@ class LearnerGradients:
 
     Attributes:
         group: The same ranks, for the gradients.
+        is_paused: Whether this rank is inside `paused`.
+        passes_per_step: For each optimizer of a Horovod script, the backward pass from which on gradients are averaged.
+            As under Horovod, a rank may have fewer passes, and then takes part when it synchronizes or steps.
     """
 
     def __init__(
@@ -85,7 +92,7 @@ class LearnerGradients:
         else:
             self.group = duplicate_for(ranks.group, device, otherwise=on_host)
         self._has_joined = False
-        self._is_paused = False
+        self.is_paused = False
         self._models: dict[Optimizer, nn.Module] = {}
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
         self._left_out: set[int] = set()  # ids of the parameters that a DDP of the learner's own averages
@@ -94,6 +101,8 @@ class LearnerGradients:
         self._averaged: set[int] = set()  # of those whose gradients are averaged
         self._consumed: set[int] = set()  # and of those whose gradients a step has used
         self._overlapped: OverlappedMean | None = None
+        self.passes_per_step: dict[Optimizer, int] = {}
+        self._passes = Counter[Optimizer]()  # since its last step
         self._pass = -1
         self._loss = 0.0
         if self.group is not self.group.on_host:  # NCCL warns of a communicator that is left open
@@ -105,6 +114,8 @@ class LearnerGradients:
 
     def remove(self, optimizer: Optimizer) -> None:
         del self._models[optimizer]
+        self.passes_per_step.pop(optimizer, None)
+        del self._passes[optimizer]
         self._overlapped = None
         for p in self._hooks.keys() - set(self._parameters()):
             self._hooks.pop(p).remove()
@@ -136,12 +147,12 @@ class LearnerGradients:
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Inside the block a rank may run backward passes alone."""
-        before = self._is_paused
-        self._is_paused = True
+        before = self.is_paused
+        self.is_paused = True
         try:
             yield
         finally:
-            self._is_paused = before
+            self.is_paused = before
 
     @contextmanager
     def joined(self) -> Iterator[None]:
@@ -162,7 +173,8 @@ class LearnerGradients:
         return [p for p in dict.fromkeys(everything) if id(p) not in ignored]
 
     def _ignored(self) -> set[int]:
-        return self._left_out.union(*map(ddp.ignored, self._models.values()))
+        models = self._models.values()
+        return self._left_out.union(*map(ddp.ignored, models), *map(rank_local.unclaimed, models))
 
     # Forward and backward passes
 
@@ -185,12 +197,14 @@ class LearnerGradients:
         self._averaged = averaged
 
     def _are_all_in_forward(self) -> bool:
-        return not self._is_paused and self.synchronize(Phase.FORWARD).phase == Phase.FORWARD
+        return not self.is_paused and self.synchronize(Phase.FORWARD).phase == Phase.FORWARD
 
     def _note_gradient(self, key: int, _gradient: Tensor) -> None:
         self._averaged.discard(key)
         self._consumed.discard(key)
-        if not self._is_paused:
+        if self.is_paused:
+            self._passes = Counter(self.passes_per_step)  # the script marks its last pass by itself
+        else:
             self._fresh.add(key)
             current = backward.current_pass()
             if current != self._pass:
@@ -210,10 +224,20 @@ class LearnerGradients:
         if used and not backward.is_nested():
             for model in used:
                 model.expects_mean = False
-        if is_due:
+        if is_due and self._count_pass(fresh):
             local = self._unaveraged(self._parameters()) - self._consumed
             if local:
                 self._sync(Phase.BACKWARD, local)
+
+    def _count_pass(self, fresh: set[int]) -> bool:
+        """Count a backward pass that has reached these parameters, and return whether to average after it."""
+        if max(self.passes_per_step.values(), default=1) == 1:
+            return True
+        if backward.is_nested():  # as under reentrant activation checkpointing: it is a part of the outer pass
+            return False
+        reached = [each for each in self._models if not fresh.isdisjoint(map(id, parameters_of(each)))]
+        self._passes.update(reached)
+        return any(self._passes[each] >= self.passes_per_step.get(each, 1) for each in reached)
 
     def _unaveraged(self, parameters: Iterable[Tensor]) -> set[int]:
         """Return the ids of those parameters whose gradients have not been averaged yet."""
@@ -236,6 +260,7 @@ class LearnerGradients:
         status = self._sync(phase, local, optimizer, update)
         if optimizer and phase is Phase.UPDATE:
             held = {id(p) for p in parameters_of(optimizer)}
+            del self._passes[optimizer]
             self._averaged -= held  # a script may set the next ones without a backward pass
             self._consumed |= held & set(map(id, self._hooks))
             for model in self._ddp:
@@ -284,13 +309,15 @@ class LearnerGradients:
             self.wait(self._on_host.all_reduce(numbers, largest=True))
             status = RankStatus(*numbers.tolist())
             earliest = -status.minus_phase
-            if earliest == Phase.BACKWARD and status.is_stepping:
+            if earliest == Phase.BACKWARD and status.is_stepping and not self.passes_per_step:
                 raise CallError(
                     "some ranks of a learner call step(), and others backward(). As under DDP, they must run the same "
                     "number of backward passes in a step, and skip steps together"
                 )
-            if status.needs_average and earliest != Phase.FORWARD:
+            if status.needs_average and earliest >= Phase.BACKWARD:
                 self._average(local)
+                own = own._replace(needs_average=False)
+                local = set()
             if earliest >= awaited:
                 return status
 

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from horovod_dpsgd.algorithms import rank_local
 from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
 from horovod_dpsgd.algorithms.replica import Replica
 from horovod_dpsgd.errors import ModelError
@@ -152,6 +153,13 @@ class Replicated(Replica):
     def no_sync(self) -> AbstractContextManager[None]:
         return self.gradients.paused()
 
+    def set_passes_per_step(self, passes: int) -> None:
+        self.gradients.passes_per_step[self.optimizer] = passes
+
+    def synchronize(self) -> None:
+        if not self.gradients.is_paused:
+            self.gradients.synchronize(Phase.SYNCHRONIZE, self.optimizer)
+
     def last_backward(self) -> AbstractContextManager[None]:
         return self.gradients.last_backward()
 
@@ -184,15 +192,20 @@ class Replicated(Replica):
 
     def after_update(self, rescaler: Any) -> None:
         if self._root is not None:
-            self._broadcast(self._root)
-            rescaler.load_state_dict(self.gradients.ranks.broadcast(rescaler.state_dict(), self._root))
+            self.copy_from(self._root, rescaler)
             self.updated_by = self._root
+
+    def copy_from(self, root: int, rescaler: Any) -> None:
+        """Take the weights and the rescaler's state of one of this learner's ranks."""
+        self._broadcast(root)
+        rescaler.load_state_dict(self.gradients.ranks.broadcast(rescaler.state_dict(), root))
 
     def close(self) -> None:
         self.gradients.remove(self.optimizer)
 
     def check_loaded_weights(self) -> None:
-        if self.may_load_unequal_weights:
+        # Ranks clip differently if the norm includes their own parameters
+        if self.may_load_unequal_weights or rank_local.unclaimed(self.model):
             return
         own = (self.counterparts.rank, checksum(self._parameters.parameters))
         distinct = set(self.learners.gather(own))  # one for each learner, if its ranks agree

@@ -86,6 +86,12 @@ class Replica:
         """Backward passes inside the block only accumulate gradients, and one rank may run them alone."""
         return nullcontext()
 
+    def set_passes_per_step(self, passes: int) -> None:
+        """Average gradients as Horovod does with this `backward_passes_per_step`. Not collective."""
+
+    def synchronize(self) -> None:
+        """Average the gradients now, unless the last backward pass has done it."""
+
     def last_backward(self) -> AbstractContextManager[None]:
         """Return the context of a step's last `backward()` in the training loop, which may average the gradients."""
         return nullcontext()

@@ -173,11 +173,15 @@ class DecentralizedAccelerator(Accelerator):
         """Wrap the optimizer in DecentralizedOptimizer. Raises ValueError if its model was not prepared."""
         if isinstance(optimizer, AcceleratedOptimizer):
             return super().prepare_optimizer(optimizer, device_placement=False)
-        model = self._model_of(optimizer)
+        models = self._models_of(optimizer)
+        model = models[0] if len(models) == 1 else nn.ModuleList(models)
         check_arguments(optimizer, model)
         optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
         wrapped = DecentralizedOptimizer(optimizer, model, **self.options)
         wrapped.participant.checks.partners.rates_may_differ = self.scaler is not None  # overflows differ
+        if self.ddp_handler is None or self.ddp_handler.broadcast_buffers is not False:
+            for each in models:
+                wrapped.participant.usage.share_buffers(each)
         if self._is_elastic:  # its checkpoints hold only rank 0's state, so no rank may have a part of its own
             wrapped._updates = LocalUpdates(optimizer, is_trusted=is_of_pytorch(optimizer))
             with_models = self._trainer_accumulates is None  # Trainer saves only the model that it trains
@@ -188,12 +192,12 @@ class DecentralizedAccelerator(Accelerator):
         prepared.__class__ = PreparedOptimizer
         return prepared
 
-    def _model_of(self, optimizer: torch.optim.Optimizer) -> nn.Module:
+    def _models_of(self, optimizer: torch.optim.Optimizer) -> list[nn.Module]:
         held = {id(p) for group in optimizer.param_groups for p in group["params"]}
         models = [model for model in self._models if any(id(p) in held for p in model.parameters())]
         if not models:
             raise ValueError("prepare the model together with its optimizer, or before it")
-        return models[0] if len(models) == 1 else nn.ModuleList(models)
+        return models
 
     def free_memory(self, *objects: Any) -> Any:
         """As in `Accelerator`. From now on the models hold the mean of the learners. Collective."""

@@ -149,6 +149,8 @@ class DecentralizedStrategy(DDPStrategy):
             wrapped = DecentralizedOptimizer(plain, self.lightning_module, **self.options)
             if getattr(self.precision_plugin, "scaler", None) is None:
                 scaler.ask_for_every_step(wrapped, False)  # or Lightning refuses to clip, even without scaling
+            if not self.mean.optimizers:
+                wrapped.participant.usage.share_buffers(self.lightning_module, adds_hook=False)
             self.mean.optimizers.append(wrapped)
         self.optimizers = list(self.mean.optimizers)
 
@@ -160,7 +162,11 @@ class DecentralizedStrategy(DDPStrategy):
         # Where WeightAveraging and StochasticWeightAveraging keep the weights that they copy into the module
         self.mean.followers = [m for each in trainer.callbacks if (m := vars(each).get("_average_model")) is not None]
 
-    def training_step(self, *args: Any, **kwargs: Any) -> Any:  # released versions define it in this class
+    def training_step(self, *args: Any, **kwargs: Any) -> Any:
+        """Under DDP this is the forward pass, whether or not it calls the module."""
+        for optimizer in self.mean.optimizers:
+            for buffers in optimizer.participant.usage.buffer_broadcasts:
+                buffers.before_forward()
         return super().training_step(*args, **kwargs)
 
     def _end_with_mean(self, loop: Any) -> None:

@@ -1,7 +1,7 @@
-"""Give every token the same weight in Trainer's loss, without waiting for the token counts of other ranks.
+"""Give every token the same weight in Trainer's loss, without waiting for the token counts of other learners.
 
-Under DDP a step's loss is divided by the tokens of all ranks. If each rank divided by its own, a token would weigh more
-in a batch that has few, and a chat model would learn to prefer short answers.
+Under DDP a step's loss is divided by the tokens of all ranks. If each learner divided by its own, a token would weigh
+more in a batch that has few, and a chat model would learn to prefer short answers.
 """
 
 import json
@@ -11,12 +11,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.algorithms.replica import Replica
+
 MEMORY = 100  # steps of the running mean. A batch must hardly move its own divisor
 FILE = "token_count_{rank}.json"  # in a checkpoint
 
 
 class TokenWeights:
-    """Replaces the number of tokens in a rank's step by its running mean."""
+    """Replaces the number of tokens in a rank's step by its running mean over the ranks of its learner."""
 
     def __init__(self) -> None:
         self._per_batch = 0.0
@@ -25,13 +28,23 @@ class TokenWeights:
         self._ratio = 1.0  # of this step's tokens to the divisor
         self._unlogged: list[float] = []  # the weight of each backward pass since the last log
 
-    def divisor(self, tokens: Tensor | float, batches: int) -> Tensor:
-        """Return Trainer's `num_items_in_batch` for a step that has so many tokens in so many batches."""
+    def divisor(self, tokens: Tensor | float, batches: int, replica: Replica | None = None) -> Tensor:
+        """Return Trainer's `num_items_in_batch` for a step that has so many tokens in so many batches.
+
+        It is collective among the ranks of `replica`, which must clip their common gradient alike.
+        """
         tokens = torch.as_tensor(tokens, dtype=torch.float32)
         count = tokens.mean().item()
+        memory = MEMORY
+        if isinstance(replica, Replicated):
+            counts, states = zip(*replica.gradients.ranks.gather((count, self.state_dict())), strict=True)
+            count = sum(counts) / len(counts)
+            self.load_state_dict(states[0])  # they may have resumed from different ones
+            if replica.counterparts.size == 1:  # it knows the tokens of the whole job, as DDP does
+                memory = 1
         self._steps += 1
-        self._per_batch += (count / batches - self._per_batch) / min(self._steps, MEMORY)
-        expected = max(1.0, self._per_batch * batches)
+        self._per_batch += (count / batches - self._per_batch) / min(self._steps, memory)
+        expected = max(1 / replica.size if replica else 1, self._per_batch * batches)
         # Many losses accept this argument and ignore it. Its gradient shows whether they have used it
         self._divisor = torch.full_like(tokens, expected, requires_grad=True)
         self._ratio = count / expected
@@ -60,7 +73,8 @@ class TokenWeights:
     def save(self, folder: Path, rank: int, batch_size: int) -> None:
         if self._steps:
             folder.mkdir(parents=True, exist_ok=True)
-            (folder / FILE.format(rank=rank)).write_text(json.dumps(self.state_dict() | {"batch_size": batch_size}))
+            state = self.state_dict() | {"batch_size": batch_size, "is_of_learner": True}
+            (folder / FILE.format(rank=rank)).write_text(json.dumps(state))
 
     def load(self, folder: Path, rank: int, batch_size: int) -> None:
         """Continue this rank's mean, or else rank 0's. Without either the mean begins anew."""
@@ -68,3 +82,8 @@ class TokenWeights:
         if path:
             self.load_state_dict(state := json.loads(path.read_text()))
             self._per_batch *= batch_size / state["batch_size"]
+
+
+def were_counted_by_rank(folder: Path) -> bool:
+    """Return whether a checkpoint is of 0.10.0 or earlier, in which the ranks of a learner clipped differently."""
+    return any("is_of_learner" not in json.loads(path.read_text()) for path in folder.glob(FILE.format(rank="*")))

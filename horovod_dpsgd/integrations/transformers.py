@@ -25,7 +25,7 @@ from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 from horovod_dpsgd.integrations.elastic.trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
-from horovod_dpsgd.integrations.token_weights import TokenWeights
+from horovod_dpsgd.integrations.token_weights import TokenWeights, were_counted_by_rank
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.job.elastic.options import Options, ranks_per_learner
 from horovod_dpsgd.system import processes
@@ -103,7 +103,8 @@ class _Decentralized(Trainer):
     def get_batch_samples(self, *args: Any, **kwargs: Any) -> Any:
         batches, num_items = super().get_batch_samples(*args, **kwargs)
         if self._weighs_tokens and batches and num_items is not None:
-            return batches, self._token_weights.divisor(num_items, len(batches))
+            replica = next((each.participant.replica for each in self.accelerator.mean.optimizers), None)
+            return batches, self._token_weights.divisor(num_items, len(batches), replica)
         return batches, _at_least_one(num_items)
 
     def _get_num_items_in_batch(self, *args: Any, **kwargs: Any) -> Any:
@@ -183,3 +184,5 @@ class _Decentralized(Trainer):
         if checkpoint is not None:
             self.accelerator.load_own(checkpoint)
             self._token_weights.load(Path(checkpoint), self.args.process_index, self._train_batch_size)
+            if were_counted_by_rank(Path(checkpoint)) and not processes.is_elastic():
+                self.accelerator.mean.optimizers[0].participant.align_ranks()

@@ -14,6 +14,7 @@ from horovod_dpsgd.system import processes
 
 # With a static graph DDP averages in the first backward pass, whatever the other two say (pytorch/pytorch#143580)
 SWITCHES = ("require_backward_grad_sync", "require_forward_param_sync", "static_graph")
+CALLBACKS = ("may_reduce", "broadcast_within")  # of `InSubgroup`
 REGROUP = "let DistributedDataParallel average among the ranks of a learner"
 _OFF: Any = property(lambda _model: False, lambda _model, _wanted: None)
 
@@ -52,7 +53,7 @@ class Unsynchronized(DistributedDataParallel):
     def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
         """No optimizer averages the weights of a copy or a pickle, so these average gradients again."""
         state = self.__getstate__() | {"require_forward_param_sync": False}  # one rank alone may evaluate it
-        return object.__new__, (self.original,), {key: value for key, value in state.items() if key != "may_reduce"}
+        return object.__new__, (self.original,), {key: value for key, value in state.items() if key not in CALLBACKS}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         """Load a pickle of a released version, which names this class."""
@@ -66,9 +67,11 @@ class InSubgroup(Unsynchronized):
     Attributes:
         is_reducing: Whether the next backward pass does that.
         expects_mean: Whether plain DDP would average in it. Not inside `no_sync()`, nor after a pass through `module`.
+        broadcast_within: Takes the place of DDP's broadcast of buffers.
     """
 
     may_reduce: Callable[[], bool] | None = None
+    broadcast_within: Callable[[], None] | None = None
     is_reducing = expects_mean = False
 
     @Unsynchronized.require_backward_grad_sync.getter  # type: ignore[attr-defined]
@@ -86,6 +89,8 @@ class InSubgroup(Unsynchronized):
         is_plain = self.training and not (vars(self).get("_comm_hooks") or vars(self).get("_use_python_reducer"))
         self.expects_mean = self.would_synchronize
         self.is_reducing = bool(is_plain and self.would_synchronize and self.may_reduce and self.may_reduce())
+        if self.broadcast_within:
+            self.broadcast_within()
 
     def end_step(self) -> None:
         """Collective. DDP reorders its buckets once, in the next forward pass, which some ranks may never run."""
@@ -164,6 +169,7 @@ def synchronize(model: nn.Module) -> None:
     for module in model.modules():
         if isinstance(module, Unsynchronized):
             cast("Any", module).__class__ = module.original
+            vars(module).pop("broadcast_within", None)
             if vars(module).pop("may_reduce", None) and distributed.is_initialized():
                 private(module, "_update_process_group", REGROUP)(module.process_group)
             if module.static_graph and distributed.is_initialized():

@@ -36,6 +36,11 @@ def _running() -> Any:
     return hvd if hvd and hvd.is_initialized() else None
 
 
+def is_in_use() -> bool:
+    """Return whether the script has started Horovod."""
+    return _running() is not None
+
+
 def translate_compression(compression: Any) -> Any:
     """Return this library's equivalent of a member of `hvd.Compression`. Other values are returned unchanged."""
     hvd = _imported()

@@ -7,7 +7,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import averaging
+from horovod_dpsgd.algorithms import averaging, rank_local
 from horovod_dpsgd.algorithms.moving import moving_averages
 from horovod_dpsgd.pytorch.state import wait_for_staging
 from horovod_dpsgd.script import schedule_free
@@ -35,18 +35,24 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
             if not participant.is_closed:
                 participant.sync_initial_state()
                 algorithm.settle()
+                for other in together:
+                    for buffers in other.usage.buffer_broadcasts:
+                        buffers.broadcast()
             for other in together:
                 until_done.enter_context(schedule_free.evaluating(other.algorithm.optimizer))
                 until_done.enter_context(other.usage.averaging())
                 until_done.enter_context(other.skips.passes.paused())
                 until_done.enter_context(other.replica.no_sync())
             exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
-            trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged]
+            local = rank_local.find(model, learners, has_trained=any(other.usage.steps for other in together))
+            trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged or id(p) in local]
             moving = moving_averages(model, modules, trained, learners.fixed_group)
+            until_done.enter_context(averaging.restored(p for p in trained if id(p) in local))
+            shared = [p for p in trained if id(p) not in local]
             held = (p for other in together for p in other.algorithm.parameters.parameters)  # also beside the model
-            weights = {id(t): t for t in (*trained, *held, *tensors, *moving)}
+            weights = {id(t): t for t in (*shared, *held, *tensors, *moving)}
             floating = [t for t in weights.values() if t.is_floating_point()]
-            frozen = {name: p for name, p in model.named_parameters() if id(p) not in weights}
+            frozen = {name: p for name, p in model.named_parameters() if id(p) not in weights and id(p) not in local}
             block = averaging.averaged(floating, [model, *modules], learners, algorithm.codes_means, keeps_mean)
             until_done.enter_context(block)
             until_done.enter_context(participant.frozen_base.protected(model, frozen))

@@ -17,7 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd import topology, upgrade
-from horovod_dpsgd.algorithms import Settings, averaging
+from horovod_dpsgd.algorithms import Settings, averaging, rank_local
 from horovod_dpsgd.algorithms.adaptable import Adaptable, is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.multi_rank import Replicated
@@ -101,7 +101,8 @@ class DecentralizedOptimizer(Wrapper):
             a thousand steps or more, and harms short ones. It needs `rescale_updates=True`, PyTorch's Adam or AdamW,
             and two more bytes of memory for each weight.
         named_parameters: Ignored. The names come from `model`.
-        backward_passes_per_step: Ignored. Any number of backward passes can precede a step, and their gradients add up.
+        backward_passes_per_step: With several `ranks_per_learner`, their gradients are averaged after this many
+            backward passes, or else in `synchronize()` or `step()`. Any number of passes can precede a step.
         op: `hvd.Average` or `None`. Other reductions have no meaning for weights.
         gradient_predivide_factor: Ignored. It only changes how Horovod's average of the gradients is rounded.
         num_groups: Ignored, like `groups`.
@@ -183,6 +184,10 @@ class DecentralizedOptimizer(Wrapper):
             kind = _choose_algorithm(job, asynchronous)
             members = choice.choose_members(job, job.fixed_group.size if is_elastic else ranks_per_learner)
             replica = _make_replica(optimizer, model, job, kind, members, is_sharded, mesh)
+            if horovod_compat.is_in_use() or backward_passes_per_step > 1:
+                replica.set_passes_per_step(backward_passes_per_step)
+            if not (is_elastic or is_sharded):
+                rank_local.register(optimizer, replica.model, _left_alone(model))
             lifetime.before_new_optimizer(job, replica.model)
             graph, mixing = choice.choose_topology(topology, mixing, replica, seed, asynchronous)
             settings = Settings.of(
@@ -332,10 +337,12 @@ class DecentralizedOptimizer(Wrapper):
 
     @unless_wrapped_has_it
     def synchronize(self, *args: Any, **kwargs: Any) -> Any:
-        """Do nothing, for scripts that wait for Horovod's all-reduce here. Each learner keeps its own gradients.
+        """Finish averaging the gradients among the ranks of this learner, for Horovod scripts.
 
         If the wrapped optimizer has a method of this name, it is called with `*args` and `**kwargs`.
         """
+        if not self.participant.is_closed:
+            self.participant.replica.synchronize()
 
     @unless_wrapped_has_it
     def skip_synchronize(self) -> AbstractContextManager[None]:
@@ -344,7 +351,8 @@ class DecentralizedOptimizer(Wrapper):
 
     @unless_wrapped_has_it
     def set_backward_passes_per_step(self, passes: int) -> None:
-        """Do nothing, for Horovod scripts. The number of `passes` can change from step to step without notice."""
+        """Change `backward_passes_per_step` to `passes`, for Horovod scripts."""
+        self.participant.replica.set_passes_per_step(passes)
 
     def join(self) -> None:
         """Keep averaging with the learners that still have batches, and return when all are done. Collective.
@@ -615,6 +623,15 @@ def _make_replica(
     replica = Replicated(optimizer, module, job, members)
     warn_if_merged(replica, model)
     return replica
+
+
+def _left_alone(model: nn.Module) -> list[nn.Parameter]:
+    """Return the parameters that a script for Horovod or DDP does not average, unless Horovod's optimizer has them."""
+    replicated = [module for module in model.modules() if isinstance(module, DistributedDataParallel)]
+    if not (replicated or horovod_compat.is_in_use()):
+        return []
+    inside = {p for module in replicated for p in module.parameters()}
+    return [p for p in model.parameters() if p not in inside]
 
 
 def _make_run(participant: Participant, job: Learners, asynchronous: bool) -> TrainingRun:

@@ -31,13 +31,14 @@ def run(steps, pull=0.0, momentum=0.9, strength=1.0, has_idle_peers=False):
         check.before_update()
         distance -= velocity.mul_(momentum).add_(gradient)
         check.end_step()
+    check.finish()
     return check._sample.copy.call_count
 
 
-@pytest.mark.parametrize(("steps", "warnings"), [(159, 0), (160, 1), (800, 1)])
+@pytest.mark.parametrize(("steps", "warnings"), [(119, 0), (130, 1), (160, 1), (800, 1)])
 def test_a_steady_pull_is_named_once(caplog, steps, warnings):
     run(steps, pull=0.5)
-    assert caplog.text.count("data seem to differ") == warnings
+    assert caplog.text.count("batches keep pulling") == warnings
 
 
 @pytest.mark.parametrize("options", [{"momentum": 0.995}, {"strength": 0.01}, {"pull": 1, "has_idle_peers": True}])

@@ -101,7 +101,7 @@ def test_the_plain_example_runs(mpirun):
     accuracy = float(re.search(r"accuracy ([\d.]+) %", done.stdout).group(1))
     assert accuracy > 90
     assert "own weights" not in done.stderr
-    assert "data seem to differ" not in done.stderr
+    assert "batches keep pulling" not in done.stderr
 
 
 def test_the_algorithm_in_the_docs_learns_and_keeps_its_learners_together():

@@ -77,10 +77,11 @@ def _skip_finalizers_at_exit() -> None:
 
 
 def _load_training() -> None:
+    import peft  # noqa: F401
     import pydantic  # noqa: F401
     import torch.utils.tensorboard  # noqa: F401
     import torchvision  # noqa: F401
-    from transformers import GPT2LMHeadModel, LlamaForCausalLM  # noqa: F401
+    from transformers import GPT2LMHeadModel, LlamaForCausalLM, Trainer  # noqa: F401
 
     import benchmarks.asr.tasks
     import benchmarks.nlp.tasks  # noqa: F401

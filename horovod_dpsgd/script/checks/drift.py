@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import samples
+from horovod_dpsgd.algorithms import rank_local, samples
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script.observer import StepObserver
@@ -71,7 +71,7 @@ class DriftCheck(StepObserver):
             return
         known = set(map(id, self._exchanged()))
         named = dict(model.named_parameters())
-        own = known | ddp.ignored(model)
+        own = known | ddp.ignored(model) | rank_local.with_gradients(model)
         others = [name for name, p in named.items() if id(p) not in own]
         if not others:
             return

@@ -9,6 +9,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.algorithms.buffers import BufferBroadcast, shared_buffers
+from horovod_dpsgd.algorithms.multi_rank import Replicated
 from horovod_dpsgd.pytorch import ddp, devices, hooks
 from horovod_dpsgd.script.warnings import log
 
@@ -26,6 +28,7 @@ class ModelUsage:
         steps: The steps taken in this process.
         checkpoint_at: The value of `steps` when the script last took the optimizer's state.
         has_evaluated: Whether a forward pass outside `averaged()` has run in evaluation mode, or without gradients.
+        buffer_broadcasts: One for each module whose buffers the ranks of this learner share.
     """
 
     def __init__(self, algorithm: Adaptable, model: nn.Module, before_training: Callable[[bool], None]) -> None:
@@ -39,8 +42,36 @@ class ModelUsage:
         self._has_trained = self._has_averaged = self._has_ended = self.is_averaging = False
         self.may_warn = algorithm.learners.rank == 0 and algorithm.learners.size > 1 and algorithm.topology is not None
         self._handles: list[RemovableHandle] = []
-        algorithm.take_ddp(ddp.found_in(model, algorithm.learners.size))
+        self.buffer_broadcasts: list[BufferBroadcast] = []
+        self._before_forward: list[tuple[nn.Module, Callable[..., None]]] = [(self._model, self._note_forward)]
+        replicated = ddp.found_in(model, algorithm.learners.size)  # it may raise, so before the model gets hooks
         self._add_hooks()
+        self._take_ddp(replicated)
+
+    def _take_ddp(self, models: list[DistributedDataParallel]) -> None:
+        self._algorithm.take_ddp(models)
+        for each in models:
+            if isinstance(each, ddp.InSubgroup) and each.broadcast_buffers:  # in an elastic job DDP still does it
+                self.share_buffers(each.module, around=each)
+
+    def share_buffers(self, module: nn.Module, around: ddp.InSubgroup | None = None, adds_hook: bool = True) -> None:
+        """Broadcast a module's buffers within the learner, as DDP would.
+
+        Args:
+            adds_hook: False if the caller announces each forward pass to `buffer_broadcasts`.
+        """
+        replica = self._algorithm.replica
+        if not isinstance(replica, Replicated):
+            return
+        if not shared_buffers(module) or any(each.module is module for each in self.buffer_broadcasts):
+            return
+        buffers = BufferBroadcast(module, replica.gradients, around)
+        self.buffer_broadcasts.append(buffers)
+        if around is not None:
+            around.broadcast_within = buffers.before_forward
+        elif adds_hook:
+            self._before_forward.append((module, buffers.before_forward))
+            self._handles.append(hooks.before_forward(module, buffers.before_forward))
 
     @contextmanager
     def averaging(self) -> Iterator[None]:
@@ -73,7 +104,7 @@ class ModelUsage:
 
     def _add_hooks(self) -> None:
         self._handles = [
-            hooks.before_forward(self._model, self._note_forward),
+            *(hooks.before_forward(module, hook) for module, hook in self._before_forward),
             hooks.after_state_dict(self._model, self._note_possible_use, self._note_saving),
         ]
 
@@ -86,7 +117,7 @@ class ModelUsage:
             return
         around = ddp.active()
         if around is not None and around is not self.outermost:  # the optimizer was given the model inside it
-            self._algorithm.take_ddp(ddp.found_in(around, self._algorithm.learners.size))
+            self._take_ddp(ddp.found_in(around, self._algorithm.learners.size))
             self.outermost = around
         if self._model.training and torch.is_grad_enabled():
             self._has_trained = True

@@ -4,6 +4,7 @@ from collections.abc import Callable, Iterable
 
 from torch import Tensor
 
+from horovod_dpsgd.algorithms import rank_local
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.algorithms.masters import is_narrow
 from horovod_dpsgd.algorithms.moving import fingerprint
@@ -38,9 +39,18 @@ class UnaveragedCheck:
             for name, p in model.named_parameters()
             if p.grad is not None and id(p) not in known and not (is_narrow(p) and p.shape in copied)
         ]
-        if names:
+        local = rank_local.with_gradients(model)
+        if names and local:
             log.warning(
-                "no DecentralizedOptimizer holds %s: these parameters are not averaged, and differ between learners",
+                "no DecentralizedOptimizer holds %s: each rank keeps its own, which are neither broadcast nor "
+                "averaged. If all ranks should share them, wrap their optimizer too, or freeze them",
+                listed(names),
+            )
+        elif names:
+            log.warning(
+                "no DecentralizedOptimizer holds %s: learners do not exchange these parameters, so they can drift "
+                "apart. But the ranks of one learner share them, and averaged() gives their mean. To let each rank "
+                "keep its own, leave them out of the model that you pass",
                 listed(names),
             )
 

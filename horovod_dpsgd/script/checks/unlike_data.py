@@ -3,6 +3,8 @@
 With shuffled data, only noise separates a learner from the others, so the averages move it in ever new directions. With
 unlike data its gradients keep pulling it to one side, and the averages keep moving it back. So the check adds up these
 moves over windows of steps, and compares the directions of the sums. It reads a few hundred weights, and sends nothing.
+
+A random shard that a rank keeps for many epochs pulls as steadily as sorted data do, so no threshold tells them apart.
 """
 
 from collections.abc import Callable
@@ -22,6 +24,7 @@ from horovod_dpsgd.topology import Lazy
 
 WINDOW = 20  # exchanges whose moves are added up, at least
 WINDOWS = 8  # in one measurement
+MIN_WINDOWS = 6  # in one that the end of the run cuts short
 LAG = 3  # windows between two sums that are compared. Momentum makes closer ones similar for any data
 THRESHOLD = 0.5  # for the mean cosine between such sums
 MAX_EXCHANGES = 2000  # a longer measurement is given up, which limits its samples to 8 MB
@@ -107,7 +110,7 @@ class UnlikeDataCheck(StepObserver):
             self._next_start = max(self._steps, 4 * self._next_start)
             self._reset()
         if self._measured and self._measured.is_ready():
-            self.finish()
+            self._judge()
 
     def _after_average(self) -> None:
         if len(self._after) < len(self._before):
@@ -121,15 +124,24 @@ class UnlikeDataCheck(StepObserver):
         return torch.stack([window.sum(0) for window in windows])
 
     def finish(self) -> None:
+        self._judge()
+        whole_windows = len(self._window_starts) - (self._left_in_window > 0)
+        if whole_windows >= MIN_WINDOWS and self._next_start < torch.inf:
+            self._after_average()
+            self._measured = Readback(self._sums_of_moves()[:whole_windows])
+            self._reset()
+            self._judge()
+
+    def _judge(self) -> None:
         measured = self._measured
         self._measured = None
         if measured and keeps_direction(measured.result()):
             self._next_start = torch.inf
             log.warning(
-                "the ranks' data seem to differ: rank 0's batches keep pulling its weights away from the others'. "
-                "DPSGD can then end at a much higher loss than DDP or Horovod. Shuffle the data before you divide them "
-                "among the ranks, and again in each epoch. To see what it costs, compare with a run under "
-                "DPSGD_ALGO=ssgd (docs/choosing.md)"
+                "rank 0's batches keep pulling its weights away from the others'. If you shuffle the data, the likely "
+                "cause is a sampler without set_epoch(epoch), which costs little. Otherwise the ranks' data differ, "
+                "and DPSGD can end at a much higher loss than DDP or Horovod: shuffle them before you divide them. "
+                "To see what it costs, compare with a run under DPSGD_ALGO=ssgd (docs/choosing.md)"
             )
 
 

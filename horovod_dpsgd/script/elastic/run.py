@@ -502,7 +502,7 @@ def _check_sampler(places: int) -> None:
 def check_ranks(wanted: object) -> None:
     """Raise MachineError unless the keyword `ranks_per_learner` agrees with the command, which decides."""
     ranks = ranks_per_learner()
-    if wanted not in (None, ranks, "host" if ranks > 1 else None):
+    if wanted not in (None, ranks, "host"):
         raise MachineError(f"ranks_per_learner is {wanted!r}, but this elastic job has --ranks-per-learner {ranks}")
 
 

@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import averaging
+from horovod_dpsgd.algorithms import averaging, rank_local
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
@@ -67,7 +67,8 @@ def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = Fal
 
 def note_closed(model: nn.Module) -> None:
     """Remember that the optimizer of this model was closed, for `start_from_mean`."""
-    checksums = {id(t): checksum([t]) for t in learnt(model)}
+    local = rank_local.with_gradients(model)
+    checksums = {id(t): checksum([t]) for t in learnt(model) if id(t) not in local}
     for module in model.modules():
         own = map(id, (*module.parameters(recurse=False), *module.buffers(recurse=False)))
         _closed[module] = {key: checksums[key] for key in own if key in checksums}

@@ -203,6 +203,14 @@ class Participant:
         self.sync_initial_state()
         broadcast_state(self.algorithm, root)
 
+    def align_ranks(self) -> None:
+        """Resume from loaded states that differ within a learner, with those of its first rank. Collective."""
+        if isinstance(self.replica, Replicated) and isinstance(self.algorithm, Decentralized):
+            self.replica.may_load_unequal_weights = True
+            self.sync_initial_state()
+            self.replica.copy_from(0, self.algorithm.rescaler)
+            broadcast_state(self.algorithm, among=self.replica.gradients.ranks)
+
     def take_new_parameters(self) -> bool:
         """Exchange parameters that the script has added or unfrozen. Return whether this learner kept its weights."""
         if not self.algorithm.has_new_parameters():

@@ -158,4 +158,4 @@ def check_ranks_with_different_classes_are_named() -> None:
                 problems.loss(model, (inputs, classes)).backward()
                 optimizer.step()
             optimizer.close()
-        assert ["data seem to differ" in line for line in lines] == [True] * (is_sorted and learners.rank == 0), lines
+        assert ["batches keep pulling" in line for line in lines] == [True] * (is_sorted and learners.rank == 0), lines

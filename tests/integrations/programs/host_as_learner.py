@@ -1,0 +1,239 @@
+"""host_as_learner.py KIND HOSTS: scripts of one kind with the README's options, on hosts of two ranks.
+
+On one host they must end with the state of the unchanged script. On two, the ranks of a learner must agree, and a
+resumed script must end like an uninterrupted one.
+"""
+
+import copy
+import os
+import sys
+from contextlib import nullcontext
+from functools import partial
+from pathlib import Path
+from unittest import mock
+
+import torch
+from torch import distributed, nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.data import DataLoader
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.algorithms import learner_gradients
+from horovod_dpsgd.system.processes import environment_rank
+
+KIND, HOSTS = sys.argv[1], int(sys.argv[2])
+RANK = environment_rank()
+SAVED, STEPS = 3, 6
+os.environ["GROUP_RANK"] = str(RANK // 2)  # as with one torchrun for each host. MPI cannot be told so
+OPTIONS = dict(rescale_updates=True, compression=16, ranks_per_learner=2 if KIND == "horovod" else "host")
+
+
+class Centered(nn.Module):
+    """Its loss depends on a buffer that each training pass changes."""
+
+    def __init__(self):
+        super().__init__()
+        self.layers = nn.Sequential(nn.Linear(8, 32), nn.Tanh(), nn.Linear(32, 8))
+        self.register_buffer("center", torch.zeros(8))
+
+    def forward(self, rows, labels=None, **named):
+        errors = (self.layers(rows - self.center) - rows).square()
+        self.center.lerp_(rows.detach().mean(0), 0.5)
+        if labels is None:
+            return errors.mean()
+        return {"loss": errors[labels != -100].sum() / named["num_items_in_batch"]}
+
+
+def batches(step, count=2):
+    return torch.randn(count, 4, 8, generator=torch.Generator().manual_seed(100 * step + RANK))
+
+
+def adamw(module):
+    return torch.optim.AdamW(module.parameters(), 0.01, eps=1e-3)  # a small eps would hide the scale of the gradients
+
+
+def check_learner_agrees(module):
+    flat = torch.cat([p.detach().flatten() for p in module.parameters()])
+    weights = dpsgd.init().gather(flat.tolist())
+    assert weights[0::2] == weights[1::2], "the ranks of a learner differ"
+    assert HOSTS == 1 or weights[0] != weights[2], "the hosts are one learner"
+
+
+def steps(folder, resumes, *things):
+    """Yields the remaining steps of a script whose ranks save their own states."""
+    file = folder / f"{RANK}.pt"
+    if resumes:
+        for thing, state in zip(things, torch.load(file), strict=True):
+            thing.load_state_dict(state)
+    else:
+        yield from range(SAVED)
+        torch.save([thing.state_dict() for thing in things], file)
+    yield from range(SAVED, STEPS)
+
+
+def final_state(model, optimizer, options):
+    with optimizer.averaged() if options else nullcontext():
+        state = copy.deepcopy(model.state_dict())
+    if options:
+        optimizer.close()
+    return state
+
+
+def ddp(options, folder, resumes, accumulates=True, **arguments):
+    """Each rank also trains a layer of its own, outside DDP."""
+    shared = DistributedDataParallel(Centered(), **arguments)
+    model = nn.Sequential(nn.Linear(8, 8), shared)
+    local, optimizer = map(adamw, model)
+    if options:
+        optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, **options)
+    for step in steps(folder, resumes, model, optimizer, local):
+        model.zero_grad()
+        first, second = batches(step)
+        with shared.no_sync() if accumulates else nullcontext():
+            model(first).backward()
+        model(second).backward()
+        nn.utils.clip_grad_norm_(shared.parameters(), 0.1)
+        optimizer.step()
+        local.step()
+    check_learner_agrees(shared)
+    return final_state(model, optimizer, options)
+
+
+def horovod(options, folder, resumes, passes=4, clips=True):
+    """Ranks have tables of unequal size, and some drop batches. The moving average is not frozen."""
+    dense = Centered().layers
+    model = nn.ModuleDict(dict(dense=dense, own=nn.Embedding(4 + RANK, 8), average=copy.deepcopy(dense)))
+    wrap = partial(dpsgd.DecentralizedOptimizer, model=model, **options) if options else hvd.DistributedOptimizer
+    optimizer = wrap(adamw(dense), backward_passes_per_step=passes)
+    local = adamw(model.own)
+    for module in (dense, model.average):
+        hvd.broadcast_parameters(module.state_dict(), root_rank=0)
+    for step in steps(folder, resumes, model, optimizer, local):
+        model.zero_grad()
+        dropped = step % 3 if RANK % 2 else 0
+        with mock.patch.object(
+            learner_gradients, "average_gradients", wraps=learner_gradients.average_gradients
+        ) as spy:
+            for rows in batches(step, passes)[dropped:]:
+                (dense(rows + model.own.weight[:4]) - rows).square().mean().backward()
+            if clips:
+                optimizer.synchronize()
+                nn.utils.clip_grad_norm_(dense.parameters(), 0.1)
+            with optimizer.skip_synchronize() if clips else nullcontext():
+                optimizer.step()
+        assert spy.call_count == bool(options), "one all-reduce in a step"
+        local.step()
+        for average, p in zip(model.average.parameters(), dense.parameters(), strict=True):
+            average.data.lerp_(p.data, 0.5)
+    check_learner_agrees(dense)
+    state = final_state(model, optimizer, options)
+    assert len(set(hvd.allgather_object(state["average.0.bias"].sum().item()))) == 1
+    return state
+
+
+def accelerate(options, folder, resumes):
+    from accelerate import Accelerator
+
+    from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+
+    kind = DecentralizedAccelerator if options else Accelerator
+    accelerator = kind(cpu=True, gradient_accumulation_steps=2, **options)
+    module = Centered()
+    model, optimizer = accelerator.prepare(module, adamw(module))
+    if resumes:
+        accelerator.load_state(folder)
+    for step in range(SAVED * resumes, STEPS):
+        for rows in batches(step):
+            with accelerator.accumulate(model):
+                accelerator.backward(model(rows))
+                if accelerator.sync_gradients:
+                    accelerator.clip_grad_norm_(model.parameters(), 0.1)
+                optimizer.step()
+                optimizer.zero_grad()
+        if step + 1 == SAVED:
+            accelerator.save_state(folder)
+    check_learner_agrees(module)
+    accelerator.free_memory()
+    return module.state_dict()
+
+
+def trainer(options, folder, resumes, **arguments):
+    """Samples have unequal numbers of labels."""
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    from horovod_dpsgd.integrations.transformers import decentralized
+
+    class Checking(TrainerCallback):
+        def on_step_end(self, *_, **__):
+            check_learner_agrees(model)
+
+    kind = decentralized(Trainer, **options) if options else Trainer
+    model = Centered()
+    torch.manual_seed(0)
+    data = [{"rows": row, "labels": torch.where(row > row[0], -100, 0)} for row in torch.randn(200, 8)]
+    arguments |= dict(max_steps=STEPS, save_steps=SAVED, gradient_accumulation_steps=2, per_device_train_batch_size=2)
+    arguments |= dict(learning_rate=0.01, adam_epsilon=1e-3, max_grad_norm=0.5, report_to="none", disable_tqdm=True)
+    made = kind(model, TrainingArguments(folder, use_cpu=True, **arguments), train_dataset=data, callbacks=[Checking()])
+    made.train(resume_from_checkpoint=str(folder / f"checkpoint-{SAVED}") if resumes else None)
+    return model.state_dict()
+
+
+def lightning(options, folder, resumes):
+    from lightning.pytorch import LightningModule, Trainer
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
+
+    class Module(LightningModule):
+        configure_optimizers = adamw
+
+        def training_step(self, index):
+            return self.inner(batches(self.global_step)[index % 2])
+
+        def on_train_epoch_end(self):
+            check_learner_agrees(self)
+
+    model = Module()
+    model.inner = Centered()
+    arguments = dict(accelerator="cpu", devices=2, max_epochs=2, accumulate_grad_batches=2, gradient_clip_val=0.1)
+    arguments |= dict(
+        logger=False, enable_progress_bar=False, enable_model_summary=False, use_distributed_sampler=False
+    )
+    saving = ModelCheckpoint(folder, "{epoch}", save_top_k=-1)
+    made = Trainer(strategy=DecentralizedStrategy(**options) if options else "ddp", callbacks=saving, **arguments)
+    made.fit(model, DataLoader(range(2 * SAVED), None), ckpt_path=folder / "epoch=0.ckpt" if resumes else None)
+    return model.state_dict()
+
+
+SCRIPTS = {
+    "ddp": [ddp, partial(ddp, accumulates=False), partial(ddp, broadcast_buffers=False)],
+    "horovod": [horovod, partial(horovod, clips=False), partial(horovod, passes=1, clips=False)],
+    "accelerate": [accelerate],
+    "trainer": [trainer, partial(trainer, ddp_broadcast_buffers=False)],
+    "lightning": [lightning],
+}
+
+
+def outcome(script, options, folder, resumes=False):
+    folder.mkdir(exist_ok=True)
+    torch.manual_seed(RANK)
+    state = script(options, folder, resumes)
+    # Under DDP the other ranks get the last buffers only in their next pass
+    return {name: value for name, value in state.items() if RANK == 0 or not name.endswith("center")}
+
+
+if KIND == "horovod":
+    import horovod.torch as hvd
+
+    hvd.init()
+else:
+    distributed.init_process_group("gloo")
+for number, script in enumerate(SCRIPTS[KIND]):
+    converted = outcome(script, OPTIONS, Path(f"converted-{number}"))
+    if HOSTS == 1:
+        expected = outcome(script, {}, Path(f"unchanged-{number}"))
+    else:
+        expected = outcome(script, OPTIONS, Path(f"converted-{number}"), resumes=True)
+    torch.testing.assert_close(converted, expected, rtol=1e-5, atol=1e-6, msg=f"{script}: {{}}".format)
+dpsgd.init().barrier()
+print("all agree")

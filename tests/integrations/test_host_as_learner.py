@@ -1,0 +1,22 @@
+"""With one host, the README's options give the unchanged script's weights. With two, scripts resume."""
+
+import pytest
+from conftest import find_program
+
+NEEDS = {
+    "ddp": "torch",
+    "horovod": "horovod",
+    "trainer": "accelerate",
+    "accelerate": "accelerate",
+    "lightning": "lightning",
+}
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("hosts", [1, 2])
+@pytest.mark.parametrize("kind", NEEDS)
+def test_a_host_trains_like_the_unchanged_script(mpirun, torchrun, tmp_path, kind, hosts):
+    pytest.importorskip(NEEDS[kind])
+    launch = mpirun if kind == "horovod" else torchrun
+    done = launch(2 * hosts, find_program("host_as_learner.py"), kind, hosts, cwd=tmp_path)
+    assert done.stdout.count("all agree") == 2 * hosts
