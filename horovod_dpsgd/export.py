@@ -22,12 +22,20 @@ from horovod_dpsgd.terminal.installed import end_without
 
 end_without("train", program="python -m horovod_dpsgd.export")
 
+import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
-from horovod_dpsgd.training.storage import merged_model, model_folder, safetensors_file, saved_model
+from horovod_dpsgd.training.storage import (
+    base_files,
+    merged_model,
+    model_folder,
+    portable_files,
+    safetensors_file,
+    saved_model,
+)
 from horovod_dpsgd.training.storage.saved_model import SavedModel
 
 
@@ -40,16 +48,17 @@ def main() -> None:
     which.add_argument("--best", action="store_true", help="export the model with the best held-out score")
     p.add_argument("--merge", action="store_true", help="merge a LoRA adapter into its base, and write the whole model")
     p.add_argument("--strip-compile-prefix", action="store_true", help="remove torch.compile's _orig_mod from the keys")
+    p.add_argument("--dtype", choices=["float32", "bfloat16"], help="of the weights (default: as they were trained)")
     args = p.parse_args()
     with exit_on_user_error(p.prog):
         saved = saved_model.load(args.runs, args.step, args.best)
         if args.merge:
-            _export_merged(saved, args.output)
+            _export_merged(saved, args.output, args.dtype)
         else:
-            _export(saved, args.output, args.strip_compile_prefix)
+            _export(saved, args.output, args.strip_compile_prefix, args.dtype)
 
 
-def _export_merged(saved: SavedModel, output: Path) -> None:
+def _export_merged(saved: SavedModel, output: Path, dtype: str | None) -> None:
     if saved.run is None:
         raise UserError("--merge needs the run of a training command. In a script, call peft's merge_and_unload()")
     if _is_single_file(output):
@@ -57,22 +66,34 @@ def _export_merged(saved: SavedModel, output: Path) -> None:
     adapter = model_folder.adapter_config(saved.run)
     if not adapter:
         print(f"{saved.run} has no adapter to merge, so its model is exported as it is")
-        _export(saved, output, strips_prefix=False)
+        _export(saved, output, strips_prefix=False, dtype=dtype)
         return
-    base = adapter.get("base_model_name_or_path")
-    if base and Path(base).resolve() == output.resolve():
-        raise UserError(f"{output} is the base model, which the run still needs: choose another folder")
+    base = _find_base(saved, output)
+    origin = f"{saved.origin}, merged into {adapter.get('base_model_name_or_path')}"
     with TemporaryDirectory() as scratch:
         weights = merged_model.merge(saved, saved.run, Path(scratch))
         gc.collect()  # peft's reference cycles keep the model alive, and with it tensors that `_write` could free
-        _write(weights, {}, output, Path(scratch), f"{saved.origin}, merged into {base}")
+        _write(weights, {}, output, Path(scratch), origin, base, dtype)
+
+
+def _find_base(saved: SavedModel, output: Path) -> dict[str, base_files.Part]:
+    """Return the parts of the run's base model. Raises UserError if the output would replace one."""
+    if saved.run is None:
+        return {}
+    base = base_files.find(saved.run)
+    of_adapter = model_folder.adapter_config(saved.run).get("base_model_name_or_path")  # the user may have moved it
+    sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
+    folder = output.parent if output.match("model*.safetensors") else output
+    if folder.resolve() in sources:
+        raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
+    return base
 
 
 def _is_single_file(output: Path) -> bool:
     return not output.is_dir() and output.suffix[1:2].isalpha()  # adapter-v1.5 is a folder, but not model.h5
 
 
-def _export(saved: SavedModel, output: Path, strips_prefix: bool) -> None:
+def _export(saved: SavedModel, output: Path, strips_prefix: bool, dtype: str | None = None) -> None:
     if not (output.suffix or saved.run):
         raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
     weights = saved.weights
@@ -82,16 +103,25 @@ def _export(saved: SavedModel, output: Path, strips_prefix: bool) -> None:
         left_out = {key.replace("_orig_mod.", ""): value for key, value in left_out.items()}
     elif any("_orig_mod." in key for key in weights):
         print("The keys are those of a compiled model. For a plain one, add --strip-compile-prefix")
-    _write(weights, left_out, output, saved.folder_of_code(), saved.origin)
+    _write(weights, left_out, output, saved.folder_of_code(), saved.origin, _find_base(saved, output), dtype)
 
 
-def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, run: Path | None, origin: str) -> None:
+def _write(
+    weights: dict[str, Tensor],
+    left_out: dict[str, int],
+    output: Path,
+    run: Path | None,
+    origin: str,
+    base: dict[str, base_files.Part],
+    dtype: str | None,
+) -> None:
     """Write a state dict or a run's model folder. Print the weights' origin, and the code that loads them.
 
     For a folder this empties `weights`, so that a tensor can be freed once it is converted to the file's layout.
     """
     single_file = _is_single_file(output)
     if run and not single_file:
+        portable_files.check_target(run / model_folder.FOLDER, output)
         output, keys = model_folder.copy(run, output)
         missing = set(keys.values()) - weights.keys()
         if missing:
@@ -101,10 +131,26 @@ def _write(weights: dict[str, Tensor], left_out: dict[str, int], output: Path, r
         weights = model_folder.in_file_layout(run, exported)
     elif left_out.keys() - weights.keys():
         print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
+    if dtype:
+        _cast(weights, getattr(torch, dtype))
     save(weights, output)
+    code = model_folder.add_usage(run, output, single_file) if run else ""
+    if run and (code or not single_file):
+        folder = model_folder.files_beside(output) if single_file else output.parent
+        try:
+            portable_files.rewrite(run / model_folder.FOLDER, folder, base, dtype)
+        except OSError as error:
+            raise UserError(f"cannot write {folder}: {error}") from error
     print(f"{output}: {origin}, {sum(tensor.numel() for tensor in weights.values())} numbers")
-    if run and (code := model_folder.add_usage(run, output, single_file)):
+    if code:
         print(f"\n# To use the model in Python:\n{code}", end="")
+
+
+def _cast(weights: dict[str, Tensor], dtype: torch.dtype) -> None:
+    """Cast one tensor at a time, so that the memory never holds two models."""
+    for name, value in weights.items():
+        if isinstance(value, Tensor) and value.is_floating_point():
+            weights[name] = value.to(dtype)
 
 
 def save(weights: dict[str, Tensor], path: Path) -> None:

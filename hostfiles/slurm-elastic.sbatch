@@ -1,6 +1,7 @@
 #!/bin/bash
 # An elastic job as a job array: each task is one learner, and trains as soon as Slurm has room for it.
 #   sbatch [--array=0-15] hostfiles/slurm-elastic.sbatch train.py [its arguments]
+# The script can be your own, or benchmarks/cv/train.py, benchmarks/nlp/train.py or benchmarks/asr/train.py.
 # A task that is preempted or reaches its time limit is requeued, and joins again on whichever node it gets.
 # The working directory must be shared by all nodes. See docs/elastic-cluster.md.
 #SBATCH --job-name=dpsgd-elastic

@@ -1,5 +1,5 @@
 #!/bin/bash
-# 16 learners on 2 nodes under Slurm, from the root of the clone: sbatch hostfiles/slurm.sbatch [train.py's arguments]
+# 16 ranks on 2 hosts, from the root of the clone: sbatch hostfiles/slurm.sbatch [cv|nlp|asr] [train.py's arguments]
 # With --output FOLDER --resume auto a run that reaches the time limit is saved, queued again, and continued.
 #SBATCH --job-name=dpsgd
 #SBATCH --nodes=2
@@ -8,7 +8,8 @@
 # For GPUs, remove one # below. With --gpus-per-task a rank cannot see the others' GPUs, and NCCL may fail.
 ##SBATCH --gpus-per-node=8
 #SBATCH --time=04:00:00
-#SBATCH --signal=B:USR2@120
+# The notice, in seconds, must cover two steps, an evaluation and a save, and must be well below the time limit.
+#SBATCH --signal=B:USR2@600
 #SBATCH --requeue
 #SBATCH --output=dpsgd-%j.log
 #SBATCH --open-mode=append
@@ -18,6 +19,8 @@ cd "${SLURM_SUBMIT_DIR:-.}"
 . .venv/bin/activate
 export OMP_NUM_THREADS=${SLURM_CPUS_PER_TASK:-1}
 
+program=cv
+case ${1:-} in cv | nlp | asr) program=$1 && shift ;; esac
 [ $# -gt 0 ] || set -- --algo dpsgd --topology matching
 
 # Open MPI's and MPICH's mpirun read the node list from Slurm, so neither -H nor a hostfile is needed.
@@ -27,12 +30,12 @@ launch=(mpirun -np "$SLURM_NTASKS" --bind-to none)
 # inherit --cpus-per-task from sbatch.
 # launch=(srun --mpi=pmix --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}")
 
-# This signal tells the learners to save and end, two minutes before the time limit. Open MPI's mpirun and srun forward
+# This signal tells the learners to save and end before the time limit. Open MPI's mpirun and srun forward
 # SIGUSR2, and kill the learners at SIGTERM. MPICH's mpirun (HYDRA) forwards SIGTERM, and dies at SIGUSR2.
 signal=USR2
 if [ "${launch[0]}" = mpirun ] && [[ "$(mpirun --version)" == *HYDRA* ]]; then signal=TERM; fi
 
-"${launch[@]}" python benchmarks/cv/train.py "$@" &
+"${launch[@]}" python "benchmarks/$program/train.py" "$@" &
 job=$!
 trap 'kill -s "$signal" "$job"' USR2
 status=0

@@ -5,14 +5,15 @@ import os
 import shutil
 import sys
 from collections.abc import Iterable, Iterator
+from functools import partial
 from multiprocessing.context import ForkServerContext
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader, Dataset
 
-from horovod_dpsgd.job import hardware
-from horovod_dpsgd.system import cgroups, machine
+from horovod_dpsgd.job import hardware, signals
+from horovod_dpsgd.system import cgroups, machine, spared_server
 from horovod_dpsgd.system.processes import environment_local_size, sparing_children
 
 WHISPER_FEATURES = "transformers.models.whisper.feature_extraction_whisper"
@@ -55,7 +56,7 @@ def worker_context() -> ForkServerContext:
     A fork server imports it once. A process has only one such server, so all its workers must use this context.
     """
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload([name for name in SLOW_IMPORTS if name in sys.modules])
+    context.set_forkserver_preload([spared_server.__name__, *(name for name in SLOW_IMPORTS if name in sys.modules)])
     return context
 
 
@@ -102,6 +103,7 @@ class Workers:
             num_workers=self.count,
             prefetch_factor=self.ahead,
             multiprocessing_context=worker_context(),
+            worker_init_fn=partial(signals.spare_loader_worker, os.getpid()),
             persistent_workers=True,
             pin_memory=self.pin,
             generator=torch.Generator(),  # without one it would draw from the learner's generator at every start

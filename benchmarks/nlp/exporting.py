@@ -18,7 +18,6 @@ from horovod_dpsgd.training.storage import transformers_layout
 
 GENERATION_CONFIG = "generation_config.json"
 LOAD_GENERATION_CONFIG = "model.generation_config = GenerationConfig.from_pretrained(folder)\n"
-SAMPLE = "It's 2048 o'clock,  Zoe\u0308!\n\n\tThe end.\n"  # tokenizers with different rules split it differently
 
 
 def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[str] = ()) -> dict[str, str]:
@@ -118,7 +117,8 @@ def _tokenizer_code(tokenizer: Any, model_type: str | None = None) -> str:
         return ""
     kind = "AutoTokenizer"
     remark = ""
-    if model_type and hugging_face.reloaded_tokenizer(tokenizer, model_type).encode(SAMPLE) != tokenizer.encode(SAMPLE):
+    text = transformers_layout.SAMPLE_TEXT
+    if model_type and hugging_face.reloaded_tokenizer(tokenizer, model_type).encode(text) != tokenizer.encode(text):
         kind = "PreTrainedTokenizerFast"
         remark = f"# Not AutoTokenizer: it would split text by {model_type}'s rules\n"
     return f"{remark}from transformers import {kind}\ntokenizer = {kind}.from_pretrained(folder)\n"

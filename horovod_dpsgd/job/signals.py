@@ -29,6 +29,7 @@ log = logging.getLogger(__name__)
 
 ROUND_SECONDS = 1.0  # of a round; a request is acted on after two rounds, or five steps, at most
 ROUND_STEPS = 2  # the minimum per round: with one, learners would wait for the slowest at every step
+SLOW_STEP_SECONDS = 0.5  # five such steps would waste a noticeable part of a scheduler's notice
 AUTO_MINUTES = 5  # between two checkpoints by the clock, unless that would take more than
 AUTO_SHARE = 0.02  # of the time
 
@@ -70,10 +71,19 @@ class Requests:
         self._asked = Asked.NOTHING
         self._previous: dict[signal.Signals, Handler] = {}
         self._saved_at = time.monotonic()
+        os.register_at_fork(after_in_child=self._after_fork)
+
+    def _after_fork(self) -> None:
+        if signal.getsignal(signal.SIGTERM) == self._handle:
+            for number, handler in self._previous.items():
+                signal.signal(number, handler)
+            spare_loader_worker(os.getppid())
 
     @contextmanager
     def listening(self) -> Iterator[None]:
-        """Turn signals into requests inside the block. A second signal to exit goes to the previous handler.
+        """Turn signals into requests inside the block. A second SIGINT goes to the previous handler.
+
+        A second SIGTERM does not cut the save short, because a scheduler and a launcher may both send one.
 
         Child processes started inside the block do not get SIGUSR1 and SIGUSR2. Requests before training are handled
         in its first steps. Requests after the last step are ignored.
@@ -130,13 +140,12 @@ class Requests:
         self._asked = max(self._asked, SIGNALS[received])
         if SIGNALS[received] is Asked.END:
             self.by_signal = self.by_signal or received.name
+        if received is signal.SIGINT:
             signal.signal(received, self._previous[received])
 
 
 class DeferredSignals(Requests):
     """Requests in a script: each signal takes its usual effect once a checkpoint is saved. SIGUSR1 has none by default.
-
-    A second SIGTERM does not cut the save short, because a scheduler and a launcher may both send one.
 
     Attributes:
         wants_save: Whether a signal, or the library itself, asks for a checkpoint.
@@ -150,14 +159,6 @@ class DeferredSignals(Requests):
         self.seen: set[signal.Signals] = set()
         self.wants_save = False
         self.handler_exit: SystemExit | None = None
-        os.register_at_fork(after_in_child=self._after_fork)
-
-    def _after_fork(self) -> None:
-        if signal.getsignal(signal.SIGTERM) == self._handle:
-            for number, handler in self._previous.items():
-                signal.signal(number, handler)
-            signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
-            threading.Thread(target=_spare_loader_worker, args=[os.getppid()], daemon=True).start()
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:
         received = signal.Signals(number)
@@ -202,8 +203,13 @@ class DeferredSignals(Requests):
             os.kill(os.getpid(), number)
 
 
-def _spare_loader_worker(learner: int) -> None:
+def spare_loader_worker(learner: int, _worker_id: int = 0) -> None:
     """torchrun, Slurm and Ctrl-C also signal a DataLoader's workers, whose death would end the learner unsaved."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
+    threading.Thread(target=_receive_in_worker, args=[learner], daemon=True).start()
+
+
+def _receive_in_worker(learner: int) -> None:
     while True:
         received = signal.sigwaitinfo(ENDING)
         if torch.utils.data.get_worker_info() is None:  # any other child gets the signal after all
@@ -242,9 +248,15 @@ class Rounds:
 
     A round begins with a non-blocking reduction of all requests. It ends some steps later, at the same step on all
     learners, when the result has normally arrived.
+
+    Args:
+        is_prompt: Whether each slow step is a round, so that a save begins after the step that follows its request.
+            A learner can then be only one such step ahead of the slowest.
     """
 
-    def __init__(self, learners: Learners, requests: Requests) -> None:
+    def __init__(self, learners: Learners, requests: Requests, is_prompt: bool = False) -> None:
+        self._is_prompt = is_prompt
+        self._steps = ROUND_STEPS
         self._learners = learners
         self._requests = requests
         self._pace = Pace(ROUND_SECONDS)
@@ -256,12 +268,17 @@ class Rounds:
         if self._arrived is None:  # a step after the last one ended, so that its request is handled first
             self._begin(step)
             return Asked.NOTHING
-        if step < self._begun_at + max(ROUND_STEPS, self._pace.steps):
+        if step < self._begun_at + self._steps:
             self._arrived()  # MPI advances a reduction only when asked about it
             return Asked.NOTHING
         self.close()
         request, slowest = self._all.tolist()
         self._pace.adapt(slowest)
+        self._steps = max(ROUND_STEPS, self._pace.steps)
+        if self._is_prompt and slowest > 1e6 * SLOW_STEP_SECONDS:
+            self._steps = 1
+            if not request:
+                self._begin(step)
         return Asked(request)
 
     def close(self) -> None:

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+import torch
 from torch import nn
 
 from horovod_dpsgd.errors import ModelError
@@ -15,18 +16,22 @@ if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
 
 
-def shard(model: nn.Module, mesh: DeviceMesh) -> None:
+def shard(model: nn.Module, mesh: DeviceMesh, gathered_dtype: torch.dtype | None = None) -> None:
     """Shard a model in place, and move it to the mesh's device layer by layer. It does not communicate.
 
+    With `gathered_dtype`, passes use weights of that type, but shards and their gradients stay in float32.
     Raises ModelError if FSDP2 does not take the model.
     """
-    from torch.distributed.fsdp import fully_shard  # slow to import, and new in PyTorch 2.6
+    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard  # slow to import, and new in PyTorch 2.6
 
+    policy = MixedPrecisionPolicy()
+    if gathered_dtype:  # the inputs of a layer include the angles of its positions, which should not be rounded
+        policy = MixedPrecisionPolicy(gathered_dtype, torch.float32, cast_forward_inputs=False)
     try:
         for layer in layers(model):
-            fully_shard(layer, mesh=mesh)
+            fully_shard(layer, mesh=mesh, mp_policy=policy)
         # The other weights stay gathered until backward, so a loss may apply the output layer outside `forward`.
-        root: Any = fully_shard(model, mesh=mesh, reshard_after_forward=False)
+        root: Any = fully_shard(model, mesh=mesh, reshard_after_forward=False, mp_policy=policy)
     except (ValueError, NotImplementedError) as error:
         raise ModelError(f"FSDP2 cannot shard this model: {error}") from error
     # Logits are often a view. That would be a problem only for a loss that changes them in place.

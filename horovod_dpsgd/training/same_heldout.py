@@ -19,7 +19,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.heldout_sketch import Sketch, overlap
-from horovod_dpsgd.training.startup.task_checks import warn_once
+from horovod_dpsgd.training.startup.task_checks import is_built_in, warn_once
 from horovod_dpsgd.training.storage import run_folder, saved_model, upgrade
 from horovod_dpsgd.training.task import Task
 
@@ -42,7 +42,7 @@ class HeldoutCheck:
 
     def __init__(self, task: Task, recipe: Recipe, folder: Path, is_training: bool = True) -> None:
         # Built-in tasks draw from no unseeded generator, and have their own rules for data that change
-        self._is_due = not type(task).__module__.startswith("benchmarks.")
+        self._is_due = not is_built_in(task)
         self._recipe = recipe
         self._folder = folder
         self._is_training = is_training

@@ -22,7 +22,7 @@ class ShardableTask(Task):
     """A task that works with the recipe key `shard_model`.
 
     Each forward pass of a sharded model is collective, so `loss` and `score` must call the model exactly once.
-    `make_model` must not communicate, because the ranks of a host call it one after the other.
+    `make_model` must not communicate, because the ranks of a host may call it one after the other.
     """
 
     @abstractmethod

@@ -25,7 +25,7 @@ from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.script.state.sharded import Sharded
-from horovod_dpsgd.training.config.from_recipe import make_optimizer, make_settings, members
+from horovod_dpsgd.training.config.from_recipe import gathered_dtype, make_optimizer, make_settings, members
 from horovod_dpsgd.training.config.recipe import Recipe
 
 
@@ -57,6 +57,7 @@ class ShardedLearner(Sharded):
     Attributes:
         members: The ranks of each learner in the job.
         ranks: This learner's ranks.
+        is_rounded: Whether its weights are gathered in 16 bits.
     """
 
     is_sharded_by_rows = True
@@ -68,6 +69,7 @@ class ShardedLearner(Sharded):
         self.rank = self.ranks.rank
         self.size = self.ranks.size
         self.topology_suffix = f" of {self.size} shards each"
+        self.is_rounded = gathered_dtype(recipe, job.node_of) is not None
         self._passes = recipe.accumulate
         counterparts = job.counterparts([ranks[self.rank] for ranks in self.members])
         super().__init__(make_optimizer(recipe, model), model, counterparts)
@@ -79,7 +81,8 @@ class ShardedLearner(Sharded):
     def bytes_sent(self, has_exchanged: bool, between_nodes: bool) -> int:
         """A pass gathers the weights twice and scatters the gradients once. Each is half of an all-reduce."""
         nbytes = self.size * sum(shard.nbytes for shard in self.model.parameters())
-        return self._passes * 3 * self.ranks.ring_all_reduce_bytes(nbytes, between_nodes) // 2
+        models = 2 if self.is_rounded else 3
+        return self._passes * models * self.ranks.ring_all_reduce_bytes(nbytes, between_nodes) // 2
 
 
 class ByFSDP(Gradients):

@@ -38,7 +38,7 @@ def export(task, run, name):
     """Export a new model to run/name, and return it."""
     model = task.make_model()
     model_folder.prepare(run, task, model)
-    _write(model.state_dict(), {}, run / name, run, "")
+    _write(model.state_dict(), {}, run / name, run, "", {}, None)
     return model
 
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 from conftest import find_program
 
-from horovod_dpsgd.job.signals import SIGNALS, Asked, Requests
+from horovod_dpsgd.job.signals import SIGNALS, Asked, Requests, Rounds
 
 
 @pytest.mark.parametrize("number", SIGNALS, ids=lambda number: number.name)
@@ -57,6 +57,34 @@ def test_the_end_counts_more_than_a_save_and_a_second_sigint_is_not_caught():
         assert requests.take() is Asked.END
         with pytest.raises(KeyboardInterrupt):
             os.kill(os.getpid(), signal.SIGINT)
+
+
+def test_a_second_sigterm_does_not_reach_the_previous_handler():
+    before = signal.signal(signal.SIGTERM, lambda *_: pytest.fail("the save would be cut short"))
+    requests = Requests()
+    try:
+        with requests.listening():
+            signal.raise_signal(signal.SIGTERM)
+            signal.raise_signal(signal.SIGTERM)
+    finally:
+        signal.signal(signal.SIGTERM, before)
+    assert requests.take() is Asked.END
+
+
+@pytest.mark.parametrize("signalled_in", [5, 6, 7])
+def test_with_slow_steps_a_save_follows_the_next_one(learners, monkeypatch, signalled_in):
+    monkeypatch.setattr("horovod_dpsgd.job.signals.time", SimpleNamespace(monotonic=lambda: 10.0 * step))
+    step = 0
+    requests = Requests()
+    rounds = Rounds(learners, requests, is_prompt=True)
+    saved = []
+    for step in range(1, 15):
+        if step == signalled_in:
+            requests._handle(signal.SIGUSR1, None)
+        if rounds.asked(step):
+            saved.append(step)
+    rounds.close()
+    assert saved == [signalled_in + 1]
 
 
 def test_a_checkpoint_is_asked_for_when_there_was_none_for_long(monkeypatch):

@@ -4,6 +4,7 @@ import os
 import pickle
 import random
 import shutil
+from unittest import mock
 
 import pytest
 import simulated_gpu
@@ -25,7 +26,7 @@ from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.coordinators.elastic import check_recipe
 from horovod_dpsgd.training.evaluation import evaluate_alone
-from horovod_dpsgd.training.storage import checkpoint, saved_model, shard_files
+from horovod_dpsgd.training.storage import checkpoint, saved_model, shard_files, upgrade
 from horovod_dpsgd.training.storage.run_folder import read_result
 from horovod_dpsgd.training.task import Part, Sampler
 
@@ -151,6 +152,17 @@ def test_hosts_gossip_compressed_shards_and_resume_exactly(runs, loaded_python, 
 
 
 @pytest.mark.mpi
+def test_amp_gathers_in_bfloat16_unless_the_run_began_without(runs, mpirun, tmp_path):
+    stored = upgrade.numbered_recipe({"format": 18, "shard_model": True, "amp": True}, "")
+    options = {"new": "", "old": f"--set legacy=[{stored['legacy'][0]}]"}
+    mpirun(2, RUNS, *(command(runs, tmp_path / name, f"--amp --max-steps 3 {more}") for name, more in options.items()))
+    new, old = (read_result(tmp_path / name) for name in options)
+    assert 0 < abs(new["heldout"]["loss"] - old["heldout"]["loss"]) < 0.005
+    assert new["bytes_sent_per_step"] / old["bytes_sent_per_step"] == pytest.approx(2 / 3, abs=0.01)
+    assert {tensor.dtype for tensor in saved_model.load([tmp_path / "new"]).weights.values()} == {torch.float32}
+
+
+@pytest.mark.mpi
 def test_ssgd_is_hybrid_sharding_and_stores_one_model(runs, torchrun, tmp_path):
     options = "--algo ssgd --max-steps 3"
     sharded = command(runs, tmp_path / "sharded", f"{options} {PAIRS}")
@@ -194,6 +206,7 @@ def test_a_damaged_shard_is_noticed_and_metadata_run_no_code(runs, tmp_path):
     newest = folder / "step-00000007"
     (newest / "shards/exp_avg/__3_0.distcp").write_bytes(b"")
     assert checkpoint.newest(folder, print).step == 4
+    assert saved_model.load([tmp_path]).step == saved_model.load([newest]).step == 7, "a model needs no moments"
     (newest / "shards/model/.metadata").write_bytes(pickle.dumps(os.getcwd))
     assert "asks for posix.getcwd" in error_line(DataError, shard_files.PartReader, newest, "model")
 
@@ -205,6 +218,20 @@ def test_a_damaged_shard_is_noticed_and_metadata_run_no_code(runs, tmp_path):
 )  # fmt: skip
 def test_what_needs_a_whole_model_is_refused(option):
     assert "shard_model" in error_line(RecipeError, recipe_of, ["--recipe=fine-tune-full", *option.split()], RECIPES)
+
+
+@pytest.mark.parametrize(("samples", "batch"), [(1_000, 16), (22_000, 64), (50_000, 128)])
+def test_the_batch_grows_where_enough_steps_remain(samples, batch):
+    recipe = recipe_of(["--recipe=fine-tune-full"], RECIPES)
+    recipe.fit_batch(16, samples)
+    assert recipe.batch_size == batch
+
+
+@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
+def test_a_save_warns_if_its_metadata_could_not_be_read_again(tmp_path, monkeypatch, capsys):
+    monkeypatch.delitem(shard_files.ALLOWED, "torch")
+    shard_files.write({"model": {"w": torch.ones(2)}}, 0, mock.Mock(rank=lambda: 0), tmp_path)
+    assert "cannot resume" in capsys.readouterr().err
 
 
 def test_two_hosts_compress_by_default_and_an_elastic_job_is_refused():

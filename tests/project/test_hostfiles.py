@@ -67,6 +67,11 @@ def test_the_job_s_status_is_the_script_s(tmp_path, status):
     assert not (tmp_path / "requeued").exists()
 
 
+def test_the_first_argument_may_name_the_program(tmp_path):
+    assert submit(tmp_path, 1, 0, "nlp", "--amp").wait(timeout=HUNG) == 0
+    assert (tmp_path / "started").read_text().endswith("python benchmarks/nlp/train.py --amp\n")
+
+
 @pytest.mark.parametrize("resume", [["--resume", "auto"], ["--resume=auto"], ["--resume"]])
 def test_before_the_time_limit_the_run_saves_and_is_queued_again_if_it_can_go_on(tmp_path, resume):
     job = submit(tmp_path, UNTIL_SIGNAL, 0, "--output", "runs/a", *resume)

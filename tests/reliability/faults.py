@@ -106,8 +106,7 @@ def inject(
 ) -> Outcome:  # fmt: skip
     """Run a job in `folder` with the fault. Raises subprocess.TimeoutExpired if it does not end.
 
-    kill_launcher: kill the launcher by SIGKILL after the fault. python: the interpreter for the learners and
-    for horovodrun.
+    kill_launcher: kill the launcher by SIGKILL after the fault. python: the interpreter for the learners.
     """
     folder.mkdir(parents=True, exist_ok=True)
     run, scratch = folder / "run", folder / "tmp"
@@ -115,10 +114,11 @@ def inject(
     command = [str(PROGRAM), *fault.algo, *RUN, "--stall-timeout", str(fault.stall), "--output", str(run)]
     if fault.disk:
         run.mkdir()
+        command += ["--max-steps", str(fault.at)]  # only a failure of the last save ends the job
     world = _world(fault, run, folder / "shm")
     # Launchers put their session folders into TMPDIR, where `_sessions` finds what remains.
     env = environment() | {"FAULT": f"{fault.kind}:1:{fault.at}", "TMPDIR": str(scratch), "OMP_NUM_THREADS": "1"}
-    hvd = [python, shutil.which("horovodrun"), "-np", str(learners), "-H", f"localhost:{learners}"]
+    hvd = ["horovodrun", "-np", str(learners), "-H", f"localhost:{learners}"]
     words = [*world, *(hvd if horovodrun else mpirun(learners)), python, *command]
     job = subprocess.Popen(
         words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, env=env, start_new_session=True

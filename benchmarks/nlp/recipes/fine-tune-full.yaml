@@ -19,9 +19,10 @@ rescale_updates: true       # so that the learning rate means what it does under
 lr: 0.00002                 # TRL's default
 warmup_epochs: 0.1
 decay: cosine
-clip_norm: 1.0              # this and the next two are Trainer's defaults
+clip_norm: 1.0              # this, 8 conversations for each GPU, and 3 epochs are Trainer's defaults
 batch_size: 8
-min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
+min_rank_batch: 8           # so batch_size grows with the ranks
+enough_steps: 1000          # but only as far as the run keeps so many steps
 epochs: 3
 
 log_every: 10

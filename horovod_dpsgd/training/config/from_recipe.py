@@ -109,3 +109,12 @@ def make_optimizer(recipe: Recipe, model: torch.nn.Module) -> torch.optim.Optimi
         )
     kind = torch.optim.Adam if recipe.optimizer == "adam" else torch.optim.AdamW
     return kind(groups, recipe.lr, recipe.betas, weight_decay=recipe.weight_decay, fused=True)
+
+
+def gathered_dtype(recipe: Recipe, node_of: Sequence[int]) -> torch.dtype | None:
+    """Return the type in which a sharded model's weights are gathered, or None for their own.
+
+    A user's network keeps float32, since it may turn autocast off for some layers.
+    """
+    is_rounded = recipe.amp and not recipe.has_model_file and "float32_gathers" not in recipe.legacy
+    return torch.bfloat16 if is_rounded and len(members(recipe, node_of)[0]) > 1 else None

@@ -55,6 +55,7 @@ Legacy = Literal[
     "unbalanced_experts",  # a mixture of experts gets no balancing loss
     "unseeded_task",  # the task is made with its script's random state, and a network keeps its default num_classes
     "untrained_language_token",  # Whisper's language token gets no loss
+    "float32_gathers",  # a sharded model is gathered in float32, even with amp
 ]
 
 

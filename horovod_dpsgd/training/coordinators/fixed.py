@@ -5,6 +5,7 @@ once, and all learners meet after each interval.
 """
 
 import os
+import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -16,6 +17,7 @@ from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.pytorch import timeline
+from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training import link_choice
 from horovod_dpsgd.training.config import topology_choice
@@ -50,6 +52,7 @@ class FixedCoordinator(Coordinator):
         self._requests = requests
         self._request = Asked.NOTHING
         self._writes_base = recipe.save_frozen and self.is_first
+        self._last_good = resume_from.folder if resume_from else None
         if resume_from is not None:
             self._resume(resume_from)
         self._logged = state.step  # up to which the mean losses are logged
@@ -150,14 +153,26 @@ class FixedCoordinator(Coordinator):
         state = self.state
         if not self._is_save_due():
             return
+        start = time.monotonic()
         with state.log.aside("saving a checkpoint"), self._requests.saving(), timeline.section("saving"):
-            self._save()
+            is_saved = self._try_to_save()
         self._requests.saved()
-        if not state.is_at_end:
-            state.log.say(f"checkpoint after step {state.step}")
-            if self._request is Asked.END:
-                signals = self.learners.gather(self._requests.by_signal)  # only one rank may have received it
-                raise Interrupted(next(filter(None, signals)))
+        if is_saved and not state.is_at_end:
+            state.log.say(f"checkpoint after step {state.step} (saved in {time.monotonic() - start:.1f} s)")
+            # Only one rank may have received a signal. One that came during the save needs no second checkpoint
+            for name in filter(None, self.learners.gather(self._requests.by_signal)):
+                raise Interrupted(name)
+
+    def _try_to_save(self) -> bool:
+        """Return whether a checkpoint was saved. A failure ends the job only if no other save would follow."""
+        try:
+            self._save()
+        except CheckpointError as error:
+            if self._request is Asked.END or (self.state.is_at_end and self._is_scheduled()):
+                raise
+            self.state.log.say(f"warning: step {self.state.step} is not saved, but training continues: {error}")
+            return False
+        return True
 
     def _save(self) -> None:
         state = self.state
@@ -166,7 +181,7 @@ class FixedCoordinator(Coordinator):
         saved = {"algorithm": self._algorithm_state(), **state.state_dict()}
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
         is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
-        checkpoint.save(
+        self._last_good = checkpoint.save(
             state.folder / "checkpoints",
             state.step,
             saved,
@@ -176,6 +191,7 @@ class FixedCoordinator(Coordinator):
             is_temporary=is_temporary,
             members=members(self.recipe, learners.node_of),
             write_shards=self._shard_writer(),
+            last_good=self._last_good,
         )
 
     def _algorithm_state(self) -> dict[str, Any]:
@@ -184,7 +200,8 @@ class FixedCoordinator(Coordinator):
         base = self.learners.without_timeout().by_first(partial(model_folder.base_weights, state.folder, state.model))
         self.algorithm.uncopied_keys = base
         saved = self.algorithm.state_dict()
-        frozen_base.leave_out(saved, base, state.folder if self._writes_base else None)
+        leave_out = partial(frozen_base.leave_out, saved, base, state.folder if self._writes_base else None)
+        checkpoint.on_all_or_none(leave_out, self.learners.without_timeout())
         self._writes_base = False
         return saved
 
@@ -254,10 +271,14 @@ class LockstepCoordinator(FixedCoordinator):
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        self._rounds = Rounds(self.learners, self._requests)
-        with super().running():
-            yield
-        self._rounds.close()  # an interruption comes at the end of a round
+        self._rounds = Rounds(self.learners, self._requests, is_prompt=True)
+        try:
+            with super().running():
+                yield
+        except Interrupted:  # unlike other exceptions, it is raised on all ranks
+            self._rounds.close()
+            raise
+        self._rounds.close()
 
     def intervals(self) -> Iterator[Interval]:
         state = self.state

@@ -72,7 +72,10 @@ class ShardedCoordinator(LockstepCoordinator):
     # Reductions
 
     def evaluate_on(self, ranks: Learners, part: str, advance: Advance, sketches: Sketches = None) -> Heldout:
-        heldout = evaluate_together(self.state.model, self.task, ranks, part, advance, self._learner.ranks, sketches)
+        with torch.autocast(self.recipe.device, torch.bfloat16, enabled=self._learner.is_rounded):
+            heldout = evaluate_together(
+                self.state.model, self.task, ranks, part, advance, self._learner.ranks, sketches
+            )
         self._learner.refresh()  # without a backward pass, the outermost weights would stay gathered and grow stale
         return heldout
 

@@ -134,12 +134,12 @@ def _fit_to_gpus(recipe: Recipe, task: Task, learners: Learners, folder: Path) -
     ranks = learners.fixed_group.without_timeout()
     kernels.configure(recipe.fast_kernels)
     needed = recipe.accumulate
+    turn = memory.loading_turn(recipe, task, learners, folder)
 
     def try_step() -> None:
         nonlocal needed
         if recipe.shard_model and learners.local_rank > 0:  # each trial loads the whole model, so one speaks for all
             return
-        turn = partial(memory.loading_turn, recipe, task, learners, folder)
         needed = trial_step.least_accumulate(recipe, task, learners.size, ranks.node_of, learners.rank, turn)
 
     failure = failure_of(try_step, learners)

@@ -13,6 +13,7 @@ from horovod_dpsgd.pytorch import fsdp
 from horovod_dpsgd.pytorch.dtensor import local, part_of
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.config.from_recipe import gathered_dtype
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.shardable_task import ShardableTask
 from horovod_dpsgd.training.startup import batch_norm, memory, seeded
@@ -42,14 +43,15 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
 
         mesh = sharding.make_mesh(recipe, ranks)
     make_whole = partial(seeded.make_model, recipe, explaining_broken_imports()(task.make_model))
+    turn = memory.loading_turn(recipe, task, learners, folder)
 
     def make_on_device() -> nn.Module:
-        with memory.loading_turn(recipe, task, learners, folder):
+        with turn:
             model = make_whole()
             if mesh is None:
                 model.to(recipe.device)
             else:
-                fsdp.shard(model, mesh)
+                fsdp.shard(model, mesh, gathered_dtype(recipe, ranks.node_of))
         return model
 
     model = ranks.all_or_none(make_on_device, "making the model")

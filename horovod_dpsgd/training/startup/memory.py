@@ -1,7 +1,7 @@
 """Estimate the memory that a run needs for its weights, and say what to do if the GPUs or the hosts lack it."""
 
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 import torch
@@ -19,27 +19,38 @@ from horovod_dpsgd.training.shardable_task import ModelSize, ShardableTask
 from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.task import Task
 
-USABLE = 0.85  # of a GPU, in the advice. The rest is left for activations, gathered layers and CUDA itself
+USABLE = 0.85  # of a GPU or a host. The rest is left for activations, gathered layers and CUDA itself
 LORA = "--set model_options.lora_rank=8 --set model_options.base_dtype=bfloat16"
 
 
-@contextmanager
-def loading_turn(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> Iterator[None]:
-    """Let the ranks of a host run the block one at a time, if it builds a large model and then moves or shards it.
+def loading_turn(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> AbstractContextManager[None]:
+    """Return the context in which a rank builds a large model, and then moves or shards it. Collective.
 
-    Otherwise the host would hold a whole model for each of its ranks.
+    Only as many ranks of a host are inside at a time as its memory has room for whole models.
     """
     if not isinstance(task, ShardableTask) or (recipe.device == "cpu" and not recipe.shard_model):
-        yield
-        return
-    with run_folder.writing(folder, f"model-{learners.fixed_group.group.host}"):
+        return nullcontext()
+    ranks = learners.fixed_group.without_timeout()
+    size = task.estimate_model_size()
+    at_once = 1
+    if size and ranks.local_size == learners.local_size:  # elastic learners of one host cannot agree on a number
+        free = min(ranks.gather_on_node(min(machine.free_memory(), cgroups.free_memory())))
+        # The file is mapped while it is converted. On CPUs the shards stay in the host's memory too
+        loading_bytes = size.nbytes + size.weights * torch.bfloat16.itemsize
+        at_once = max(1, int((USABLE * free - size.nbytes) // loading_bytes))
+    return _turn(folder, f"model-{ranks.group.host}-{learners.local_rank % at_once}")
+
+
+@contextmanager
+def _turn(folder: Path, lock: str) -> Iterator[None]:
+    with run_folder.writing(folder, lock):
         yield
         release_free_memory()
 
 
 def copies_of_weights(recipe: Recipe, ranks: int) -> int:
     """Return how many copies of its trained weights a rank holds, beside the weights and their gradients."""
-    moments = _moments(recipe)
+    moments = count_moments(recipe)
     if "topology" not in ALGORITHMS[recipe.algo].takes:
         return moments + 1 + (recipe.noise_std > 0)  # the buckets of the all-reduce; the weights without noise
     # Two messages, and the scratch space of mixing and of a mean
@@ -51,7 +62,7 @@ def copies_of_weights(recipe: Recipe, ranks: int) -> int:
     return moments + exchange + options
 
 
-def _moments(recipe: Recipe) -> int:
+def count_moments(recipe: Recipe) -> int:
     return int(recipe.momentum > 0) if recipe.optimizer == "sgd" else 2
 
 
@@ -95,7 +106,7 @@ class Budget:
 
     def lack_on_gpu(self) -> str | None:
         """Return why the run certainly does not fit this rank's GPU, which saves loading the model for a trial."""
-        least = self._rank_bytes(_moments(self._recipe))
+        least = self._rank_bytes(count_moments(self._recipe))
         if least <= self._gpu_bytes:
             return None
         sizes = f"each has {_gb(self._gpu_bytes)}, and a rank needs over {_gb(least)}"
@@ -118,7 +129,7 @@ class Budget:
             needed = ranks * self._rank_bytes(copies_of_weights(self._recipe, self._learners.size))
             opening = f"{gpu_obstacle}. On the CPUs"
         else:
-            needed = ranks * (2 + _moments(self._recipe)) * self._size.trained_bytes // self._shards
+            needed = ranks * (2 + count_moments(self._recipe)) * self._size.trained_bytes // self._shards
             opening = "on the CPUs"
         if needed > self._host_bytes:
             raise self._refusal(f"{opening}, {counted(ranks, 'rank')} would need {_gb(needed)}")

@@ -21,11 +21,11 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recorded_task import RecordedTask
 from horovod_dpsgd.training.shardable_task import ShardableTask
-from horovod_dpsgd.training.startup import batch_norm, device, kernels, same_data, seeded
+from horovod_dpsgd.training.startup import batch_norm, device, disk, kernels, same_data, seeded
 from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import best_model, checkpoint, earlier_runs, model_folder, run_folder
+from horovod_dpsgd.training.storage import base_files, best_model, checkpoint, earlier_runs, model_folder, run_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
 
@@ -76,10 +76,12 @@ def prepare(
     trainer = Trainer(recipe, task, learners, folder, manifest, requests)
     if recipe.amp:
         kernels.check_recurrent_layers(trainer.model, warn_once)
+    ranks.by_first(partial(base_files.store, folder, recipe))
     if leader:
         job_recipe.share(leader, recipe)  # now that it is settled
     else:
         ranks.by_first(partial(run_folder.write_task, folder, task, trainer.model))
+        ranks.by_first(partial(disk.check, trainer.state))
     return trainer
 
 

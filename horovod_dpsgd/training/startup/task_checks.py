@@ -12,6 +12,10 @@ from horovod_dpsgd.training.task import Task
 MAX_LISTED = 3  # classes in a message
 
 
+def is_built_in(task: Task) -> bool:
+    return type(task).__module__.startswith("benchmarks.")
+
+
 def check_classes(trained: Sequence[str], task: Task) -> None:
     """Raise DataError if outputs that were trained for these classes would now stand for others.
 

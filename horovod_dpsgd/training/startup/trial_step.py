@@ -1,7 +1,7 @@
 """Try a training step and an evaluation on one rank's GPU, without communication, to find out whether the run fits."""
 
 import gc
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import islice
 from typing import cast
@@ -16,6 +16,7 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import scored_batches
 from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.startup import batch_norm, memory, seeded, shard_stand_in
+from horovod_dpsgd.training.startup.task_checks import is_built_in
 from horovod_dpsgd.training.task import Task
 
 MARGIN = 0.1  # of the memory that a pass needs for a moment, for fragmentation and longer samples
@@ -28,15 +29,15 @@ def least_accumulate(
     ranks: int,
     node_of: Sequence[int] = (),
     rank: int = 0,
-    turn: Callable[[], AbstractContextManager[None]] = nullcontext,
+    turn: AbstractContextManager[None] | None = None,
 ) -> int:
     """Return the least `accumulate` that the recipe allows and that fits. If there is none, raise what PyTorch does.
 
     Args:
         node_of: The host of each rank of the fixed group.
-        turn: Returns the context in which the whole model may be in host memory.
+        turn: The context in which the whole model may be in host memory.
     """
-    with turn():
+    with turn or nullcontext():
         model = seeded.make_model(recipe, task.make_model)
         _reserved = _move_to_gpu(model, recipe, ranks, node_of)
     if recipe.freeze_batch_norm:
@@ -44,12 +45,14 @@ def least_accumulate(
     network = cast(nn.Module, torch.compile(model)) if recipe.compile else model
     samples = recipe.batch_size // ranks
     batch = collected(task.largest_batch(samples))
-    if recipe.shard_model:
+    if not is_built_in(task):
+        _score_training_batch(model, task, batch)
+    elif recipe.shard_model:
         _score_batch(model, task, shards=1, shard=0)  # the place of the gradients is reserved already
     elif recipe.eval_own:
         evaluate(model, task, shards=1)
     else:
-        evaluate(model, task, shards=ranks, shard=rank)  # a task may keep the first shard that it is asked for
+        evaluate(model, task, shards=ranks, shard=rank)
     most = samples if recipe.auto_accumulate else recipe.accumulate
     nccl_bytes = NCCL_BYTES if ranks > 1 else 0
     for accumulate in (parts for parts in range(recipe.accumulate, most) if samples % parts == 0):
@@ -85,6 +88,18 @@ def evaluate(model: nn.Module, task: Task, shards: int, shard: int = 0) -> None:
 def _score_batch(model: nn.Module, task: Task, shards: int, shard: int) -> None:
     for batch in scored_batches(task, islice(task.shard_batches("heldout", shard, shards), 1), "cuda"):
         task.score(model.eval(), batch)
+
+
+@torch.no_grad()
+def _score_training_batch(model: nn.Module, task: Task, batch: Batch) -> None:
+    """Find out whether a user's `score` works on a GPU. Reading a held-out batch could leave a cache half filled."""
+    try:
+        for part in islice(scored_batches(task, [batch], "cuda"), 1):
+            task.score(model.eval(), part)
+    except Exception as error:
+        # Held-out batches may have other fields and sizes, so only a complaint about the device counts
+        if "cuda" in str(error).lower() and not isinstance(error, torch.cuda.OutOfMemoryError):
+            raise
 
 
 def _step(

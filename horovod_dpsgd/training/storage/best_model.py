@@ -185,9 +185,9 @@ def saved_record(run: Path) -> Record | None:
     return _locate(run)[1]
 
 
-def record_in(path: Path) -> Record | None:
-    """Return the evaluation in a file, or None unless it is an intact best model of a run."""
-    if not path.is_file() or damage(path):
+def record_in(path: Path, with_tensors: bool = True) -> Record | None:
+    """Return the evaluation in a file, or None unless it is an intact best model of a run, as `damage` checks it."""
+    if not path.is_file() or damage(path, with_tensors):
         return None
     try:
         state = peek(path)

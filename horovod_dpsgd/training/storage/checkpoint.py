@@ -17,11 +17,11 @@ import re
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
@@ -30,7 +30,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import retention
-from horovod_dpsgd.system.checkpoint_files import write_state
+from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync, write_whole
 from horovod_dpsgd.training.storage import frozen_base, upgrade
 
@@ -38,6 +38,7 @@ MANIFEST = "manifest.json"
 NAME = re.compile(r"step-\d{8,}")
 SHARD_FILE = re.compile(r"shards/\w+/(\.metadata|\w+\.distcp)")
 
+Result = TypeVar("Result")
 Keys = tuple[Any, ...]  # the path to a value in nested dictionaries
 ShardWriter = Callable[[Path], list[Path]]
 
@@ -94,6 +95,13 @@ class Manifest:
             earlier_group.update(dict.fromkeys(ranks, frozenset(ranks)))
         return all(earlier_group[ranks[0]].issuperset(ranks) for ranks in members)
 
+    def of_model(self) -> Manifest:
+        """Return the manifest of only those files that `mean_model` reads."""
+        if not self.is_sharded:
+            return self
+        names = [name for name in self.files if name == file_name(0) or name.startswith("shards/model/")]
+        return replace(self, files={name: self.files[name] for name in names})
+
     def damage(self, share: int = 0, shares: int = 1) -> str | None:
         """Return what is wrong with the files, or None. Checks every `shares`-th file from `share` on.
 
@@ -124,11 +132,12 @@ def save(
     is_temporary: bool = False,
     members: list[list[int]] | None = None,
     write_shards: ShardWriter | None = None,
+    last_good: Path | None = None,
 ) -> Path:
     """Write all learners' `state` as the checkpoint of `step`. Collective.
 
-    Waits however slow the file system is. Raises CheckpointError on the learner that cannot write its file; older
-    checkpoints stay as they are.
+    Waits however slow the file system is. If any rank cannot write, all raise CheckpointError, and nothing of this
+    checkpoint stays. To make room, those that it replaces are deleted first, except for the last good one.
 
     Args:
         keep: How many checkpoints to keep (see `retention`).
@@ -136,39 +145,81 @@ def save(
         data: The fingerprint of the data set.
         members: The ranks of each learner.
         write_shards: Writes a sharded model into the checkpoint's folder, and returns this rank's files. Collective.
+        last_good: The checkpoint that the run has last saved or loaded. Newer ones may be damaged.
     """
     learners = learners.without_timeout()
     final = folder_of(folder, step)
-    partial = folder / f".{final.name}.partial"
-    if learners.rank == 0:
-        for left in (*folder.glob(".step-*.partial"), *folder.glob(".step-*.old")):  # left by a run that was killed
-            shutil.rmtree(left)
-        for left in filter(is_half_moved, folder.glob("step-*")):
-            shutil.rmtree(_rename_for_deletion(left))
-        partial.mkdir(parents=True)
-    learners.barrier("the start of a checkpoint")
-    file = partial / file_name(learners.rank)
-    write_state(file, state | {"random": _random_state()})
-    files = [file]
-    if write_shards:
-        files += write_shards(partial)
-    written = learners.gather([(str(path.relative_to(partial)), (path.stat().st_size, sha256(path))) for path in files])
-    if learners.rank == 0:
-        about: dict[str, Any] = {"format": FORMAT, "step": step, "learners": learners.size, "temporary": is_temporary}
-        about |= {"data": data or {}, "members": members, "sharded": write_shards is not None}
-        about["files"] = dict(chain(*written))
-        write_whole(partial / MANIFEST, json.dumps(about, indent=1) + "\n")
-        old = _rename_for_deletion(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
-        move_folder(partial, final)
-        sync(folder)
-        if old is not None:
-            shutil.rmtree(old)
+    unfinished = folder / f".{final.name}.partial"
+    own_file = unfinished / file_name(learners.rank)
+
+    def delete_surplus(spared: Path | None = None) -> None:
         # Later ones do not count: they were damaged when this run was resumed.
         older = {path: _is_temporary(path) for path in folders(folder) if step_of(path) < step}
         for path in retention.surplus(older, keep, is_temporary):
-            shutil.rmtree(_rename_for_deletion(path))
-    learners.barrier("the end of a checkpoint")
+            if path != spared:
+                shutil.rmtree(_rename_for_deletion(path))
+
+    def begin() -> None:
+        if learners.rank == 0:
+            remove_unfinished(folder)
+            if last_good and last_good.exists():
+                delete_surplus(spared=last_good)
+            unfinished.mkdir(parents=True)
+
+    def write_others() -> dict[str, tuple[int, str]]:
+        files = [own_file, *(write_shards(unfinished) if write_shards else ())]
+        return {str(path.relative_to(unfinished)): (path.stat().st_size, sha256(path)) for path in files}
+
+    def finish(written: list[dict[str, tuple[int, str]]]) -> None:
+        if learners.rank == 0:
+            about = {"format": FORMAT, "step": step, "learners": learners.size, "temporary": is_temporary}
+            layout = {"data": data or {}, "members": members, "sharded": write_shards is not None}
+            files = {name: entry for of_rank in written for name, entry in of_rank.items()}
+            write_whole(unfinished / MANIFEST, json.dumps({**about, **layout, "files": files}, indent=1) + "\n")
+            _put_in_place(unfinished, final)
+            delete_surplus()
+
+    try:
+        on_all_or_none(begin, learners)
+        on_all_or_none(partial(write_state, own_file, state | {"random": _random_state()}), learners)
+        written = learners.gather(on_all_or_none(write_others, learners))
+        on_all_or_none(partial(finish, written), learners)
+    except CheckpointError:
+        if learners.rank == 0:
+            shutil.rmtree(unfinished, ignore_errors=True)  # on a disk that has become read-only, the next save does it
+        learners.barrier("the end of a checkpoint")  # or another rank could end the job before that
+        raise
     return final
+
+
+def on_all_or_none(write: Callable[[], Result], learners: Learners) -> Result:
+    """Return `write()`. If the disk fails on any rank, raise CheckpointError on all. Collective."""
+    problem = ""
+    try:
+        result = write()
+    except CheckpointError as error:
+        problem = str(error)
+    except OSError as error:
+        problem = f"cannot write a checkpoint: {error}"
+    for each in filter(None, learners.gather(problem)):
+        raise CheckpointError(each)
+    return result
+
+
+def remove_unfinished(folder: Path) -> None:
+    """Delete what a job has left that was killed while it saved. It may fill the disk."""
+    for left in (*folder.glob(".step-*.partial"), *folder.glob(".step-*.old")):
+        shutil.rmtree(left)
+    for left in filter(is_half_moved, folder.glob("step-*")):
+        shutil.rmtree(_rename_for_deletion(left))
+
+
+def _put_in_place(unfinished: Path, final: Path) -> None:
+    old = _rename_for_deletion(final) if final.exists() else None  # damaged, or AD-PSGD repeated this step
+    move_folder(unfinished, final)
+    sync(final.parent)
+    if old is not None:
+        shutil.rmtree(old)
 
 
 def _is_temporary(folder: Path) -> bool:
@@ -178,11 +229,13 @@ def _is_temporary(folder: Path) -> bool:
         return False
 
 
-def newest(folder: Path, say: Callable[[str], None], learners: Learners | None = None) -> Manifest | None:
+def newest(
+    folder: Path, say: Callable[[str], None], learners: Learners | None = None, only_model: bool = False
+) -> Manifest | None:
     """Return the newest undamaged checkpoint in `folder`, or None if there is none. Collective if given `learners`.
 
     Every learner checks a part of the files. `say` is called for each damaged checkpoint. Raises DataError, on all
-    learners, if every checkpoint is damaged.
+    learners, if every checkpoint is damaged. With `only_model`, only the files of `Manifest.of_model` are checked.
     """
     rank, size = (learners.rank, learners.size) if learners else (0, 1)
     candidates = folders(folder) if rank == 0 else []
@@ -195,7 +248,8 @@ def newest(folder: Path, say: Callable[[str], None], learners: Learners | None =
             manifest = Manifest.read(candidate)
         except ValueError as error:
             return None, str(error)
-        return manifest, manifest.damage(rank, size)
+        checked = manifest.of_model() if only_model else manifest
+        return manifest, checked.damage(rank, size)
 
     for candidate in candidates:
         read = partial(check, candidate)
@@ -246,7 +300,8 @@ def mean_model(manifest: Manifest) -> dict[str, torch.Tensor]:
     """Return the mean model of the checkpoint `manifest` as a state dict. Integer entries are rank 0's."""
     if manifest.is_sharded:
         return _mean_of_shards(manifest)
-    means, _ = _means(read(manifest, rank)["algorithm"]["model"] for rank in range(manifest.learners))
+    states = (read(manifest, rank, with_base=rank == 0) for rank in range(manifest.learners))
+    means, _ = _means(state["algorithm"]["model"] for state in states)
     return _nested(means)
 
 
@@ -327,7 +382,7 @@ def file_name(rank: int) -> str:
     return f"learner-{rank:03d}.pt"
 
 
-def read(manifest: Manifest, rank: int) -> dict[str, Any]:
+def read(manifest: Manifest, rank: int, with_base: bool = True) -> dict[str, Any]:
     """Return a learner's state in a checkpoint, without running code from the file.
 
     Raises DataError if the file holds more than tensors, numbers and text.
@@ -340,7 +395,7 @@ def read(manifest: Manifest, rank: int) -> dict[str, Any]:
         match = re.search(r"GLOBAL (\S+)", str(error))
         what = f"it asks for {match[1]}" if match else "it is damaged"
         raise DataError(f"{path} is not loaded: {what}, but only tensors, numbers and text are allowed") from error
-    if "left_out" in state.get("algorithm", {}):
+    if with_base and "left_out" in state.get("algorithm", {}):
         state["algorithm"]["model"] |= frozen_base.saved(manifest.folder.parent.parent)
     return state
 

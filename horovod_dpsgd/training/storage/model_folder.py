@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.formats import FORMAT
-from horovod_dpsgd.system.files import move_folder, write_json, write_whole
+from horovod_dpsgd.system.files import atomic_file, move_folder, write_json, write_whole
 from horovod_dpsgd.training.storage import own_files, transformers_layout, upgrade, whisper_files
 from horovod_dpsgd.training.task import Task
 
@@ -189,6 +189,11 @@ def network_choices(run: Path) -> dict[str, Any]:
     return upgrade.network_choices(loading_code(run, single_file=True))
 
 
+def files_beside(weights: Path) -> Path:
+    """Return the folder for the other files of an export to a single file."""
+    return weights.with_name(f"{weights.stem}-files")
+
+
 def add_usage(run: Path, weights: Path, single_file: bool) -> str:
     """Return the code that loads the exported `weights`, or "" if the run has none.
 
@@ -199,7 +204,7 @@ def add_usage(run: Path, weights: Path, single_file: bool) -> str:
     if not code:
         return ""
     if single_file:
-        folder = weights.with_name(f"{weights.stem}-files")
+        folder = files_beside(weights)
         path_code = f'folder.removesuffix("-files") + "{weights.suffix}"'
         copy_files(run / FOLDER, folder)
     else:
@@ -224,10 +229,19 @@ def copy_files(folder: Path, target: Path) -> None:
     def internal(parent: str, _names: list[str]) -> list[str]:
         return [TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS] if Path(parent) == folder else []
 
+    if folder.resolve() == target.resolve():
+        raise UserError(f"{target} holds the run's own files: choose another folder")
     try:
-        shutil.copytree(folder, target, ignore=internal, copy_function=shutil.copyfile, dirs_exist_ok=True)
+        shutil.copytree(folder, target, ignore=internal, copy_function=copy_file, dirs_exist_ok=True)
     except OSError as error:
         raise UserError(f"cannot copy {folder} to {target}: {error}") from error
+
+
+def copy_file(source: Path | str, target: Path | str) -> None:
+    """Replace a file instead of writing into it: it may be a link to the base model's."""
+    Path(target).parent.mkdir(parents=True, exist_ok=True)
+    with open(source, "rb") as original, atomic_file(Path(target)) as file:
+        shutil.copyfileobj(original, file)
 
 
 def _read(path: Path) -> Any:

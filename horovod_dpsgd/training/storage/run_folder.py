@@ -45,6 +45,8 @@ def claim(folder: Path, resume: bool, job: str = "") -> None:
         _lock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB, folder)
         if job:
             write_whole(folder / JOB, job)
+        else:
+            checkpoint.remove_unfinished(folder / "checkpoints")
     if was_elastic and not (folder / CONFIG).exists() and not any(folder.glob("checkpoints/*.pt")):
         _remove_refused_start(folder, lock)
     if job:

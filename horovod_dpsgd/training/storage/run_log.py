@@ -23,6 +23,7 @@ from horovod_dpsgd.job.connecting import connect_any
 from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
 from horovod_dpsgd.terminal import installed, progress
 from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.startup.task_checks import warn_once
 
 CONFIG = "config.yaml"
 METRICS = "metrics.jsonl"
@@ -101,18 +102,21 @@ class RunLog(SilentRunLog):
             yield bar.update
 
     def metrics(self, step: int, values: dict[str, float]) -> None:
-        self._lines.write(json.dumps({"step": step} | json_numbers(values)) + "\n")
-        self._lines.flush()
-        for name, value in values.items():
-            self._events.add_scalar(name, value, step)
+        with _despite_full_disk():
+            self._lines.write(json.dumps({"step": step} | json_numbers(values)) + "\n")
+            self._lines.flush()
+            for name, value in values.items():
+                self._events.add_scalar(name, value, step)
         if "train_loss" in values:
             self._shown_loss = f", loss {values['train_loss']:.4g}"
             self.done(self._bar.n)
 
     def histogram(self, step: int, name: str, counts: dict[int, int]) -> None:
         values = np.array(list(counts), dtype=float)
-        if values.size:
-            weights = np.array(list(counts.values()), dtype=float)
+        if not values.size:
+            return
+        weights = np.array(list(counts.values()), dtype=float)
+        with _despite_full_disk():
             self._events.add_histogram_raw(
                 name,
                 min=values.min(),
@@ -134,8 +138,18 @@ class RunLog(SilentRunLog):
 
     def close(self) -> None:
         self._bar.close()
-        self._events.close()
-        self._lines.close()
+        for file in (self._events, self._lines):
+            with _despite_full_disk():
+                file.close()
+
+
+@contextmanager
+def _despite_full_disk() -> Iterator[None]:
+    """Training is worth more than its log, and the disk may have room again at the next checkpoint."""
+    try:
+        yield
+    except OSError as error:
+        warn_once(f"cannot write the run's metrics, so some may be missing: {error.strerror}")
 
 
 def describe_speed(samples_per_second: float, tokens_per_sample: int | None) -> str:

@@ -57,6 +57,7 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
     if (run / CONFIG).is_file() and (run / run_folder.RECORDS).is_dir():
         recipe_file.read(run / CONFIG)  # which refuses a newer format
     if _is_best(first):
+        _check_intact(first, with_tensors=True)
         return _best(first)
     if best:
         return _best(best_model.find([run_around(place) for place in places]))
@@ -69,7 +70,7 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
     if len(places) > 1:
         raise UserError(f"none of {', '.join(map(str, places))} holds a script's checkpoint")
     manifest = _manifest(first if _has_manifest(first) else run / "checkpoints", step)
-    left_out = checkpoint.read(manifest, 0)["algorithm"].get("left_out", {})
+    left_out = checkpoint.read(manifest, 0, with_base=False)["algorithm"].get("left_out", {})
     whose = "the model" if manifest.learners == 1 else f"the mean model of {manifest.learners} ranks"
     origin = f"{whose} after step {manifest.step}"
     return SavedModel(checkpoint.mean_model(manifest), left_out, manifest.step, run, origin)
@@ -101,9 +102,15 @@ def run_around(path: Path) -> Path:
 
 def _is_best(path: Path) -> bool:
     """Return whether this is a run's best.pt. A script may have given the same name to a checkpoint of its own."""
-    if path.name == best_model.FILE and path.is_file() and (problem := damage(path)):
+    if path.name == best_model.FILE and path.is_file():
+        _check_intact(path, with_tensors=False)
+    return path.match("best*.pt") and best_model.record_in(path, with_tensors=False) is not None
+
+
+def _check_intact(path: Path, with_tensors: bool) -> None:
+    problem = damage(path, with_tensors)
+    if problem:
         raise DataError(f"{path} is damaged ({problem})")
-    return path.match("best*.pt") and best_model.record_in(path) is not None
 
 
 def _best(path: Path) -> SavedModel:
@@ -133,13 +140,13 @@ def _manifest(folder: Path, step: int | None) -> Manifest:
     """
     is_one = _has_manifest(folder)
     if step is None and not is_one:
-        newest = checkpoint.newest(folder, say)
+        newest = checkpoint.newest(folder, say, only_model=True)
         if newest is None:
             raise UserError(f"{folder} holds no checkpoint")
         return newest
     try:
         manifest = Manifest.read(folder if is_one or step is None else checkpoint.folder_of(folder, step))
-        problem = manifest.damage() if step in (None, manifest.step) else f"it is not of step {step}"
+        problem = manifest.of_model().damage() if step in (None, manifest.step) else f"it is not of step {step}"
     except ValueError as error:
         raise UserError(str(error)) from error
     if problem:

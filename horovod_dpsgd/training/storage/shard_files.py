@@ -21,6 +21,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.pytorch.dtensor import local
 from horovod_dpsgd.pytorch.tensors import difference
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
+from horovod_dpsgd.training.startup.task_checks import warn_once
 
 FOLDER = "shards"
 MODEL = "model"  # the part with the weights. The others are named after the optimizer's state
@@ -59,6 +60,13 @@ def write(parts: Parts, learner: int, group: distributed.ProcessGroup, checkpoin
         files += folder.glob(f"__{group.rank()}_*")
         if group.rank() == 0:
             files.append(folder / METADATA)
+    if group.rank() == 0:
+        try:  # a newer PyTorch may store classes beyond `ALLOWED`, which should not come out only at a resume
+            PartReader(checkpoint, MODEL)
+        except DataError as error:
+            warn_once(
+                f"with PyTorch {torch.__version__}, this version cannot resume or export its checkpoints: {error}"
+            )
     return files
 
 

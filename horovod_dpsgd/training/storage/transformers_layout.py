@@ -4,6 +4,7 @@ In memory, transformers 5 renames tensors and fuses those of experts. Other read
 transformers 4, know only the original layout, and may silently initialize what they do not find.
 """
 
+import json
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
@@ -12,15 +13,48 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.progress import say
+
+SAMPLE_TEXT = "It's 2048 o'clock,  Zoe\u0308!\n\n\tThe end.\n"  # tokenizers with different rules split it differently
 
 
 def save_config(model: nn.Module, config: Any, folder: Path) -> dict[str, str]:
     """Write the config.json of a whole model. Return the names of its exported weights, as `Task.save_config` does."""
     config.architectures = [type(model).__name__.removeprefix("FSDP")]  # sharding gives it a subclass
     config.save_pretrained(folder)
+    path = folder / "config.json"
+    write_config(path, with_older_rope_keys(json.loads(path.read_text())))
     tied = dict(model.named_parameters(remove_duplicate=False)).keys() - dict(model.named_parameters()).keys()
     return {key: key for key in model.state_dict() if key not in tied}
+
+
+def write_config(path: Path, config: dict[str, Any]) -> None:
+    write_whole(path, json.dumps(config, indent=2) + "\n")  # unlike `write_json`, this keeps an infinite limit
+
+
+def with_older_rope_keys(config: dict[str, Any]) -> dict[str, Any]:
+    """Repeat `rope_parameters` in the keys of transformers 4, which would silently take its defaults."""
+    if isinstance(config.get("text_config"), dict):
+        config = config | {"text_config": with_older_rope_keys(config["text_config"])}
+    rope = config.get("rope_parameters") or {}
+    if "rope_theta" not in rope:  # models with one for each type of layer have keys of their own
+        return config
+    is_scaled = rope.get("rope_type", "default") != "default"
+    older = (
+        {"rope_theta": rope["rope_theta"], "rope_scaling": rope} if is_scaled else {"rope_theta": rope["rope_theta"]}
+    )
+    return {key: value for key, value in config.items() if key != "rope_scaling"} | older
+
+
+def with_older_tokenizer_keys(settings: dict[str, Any]) -> dict[str, Any]:
+    """Return a tokenizer_config.json in words that transformers 4 knows too."""
+    settings = dict(settings)
+    if settings.get("tokenizer_class") == "TokenizersBackend":
+        settings["tokenizer_class"] = "PreTrainedTokenizerFast"
+    if isinstance(settings.get("extra_special_tokens"), list):
+        settings["additional_special_tokens"] = settings.pop("extra_special_tokens")
+    return settings
 
 
 def label_options(classes: Sequence[str]) -> dict[str, Any]:

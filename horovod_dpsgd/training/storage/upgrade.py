@@ -68,6 +68,7 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         16: _recipe_to_16,
         17: _recipe_to_17,
         19: partial(_recipe_to_19, origin),
+        20: _recipe_to_20,
     }
     return _apply(steps, keys, origin)
 
@@ -122,6 +123,12 @@ def _recipe_to_19(origin: Path | str, keys: Keys) -> Keys:
         original = _choice_of_format_18(keys, chosen)
     choice = {key: original.get(key) for key in ("topology", *chosen)}
     return keys | {"auto_choice": choice, "auto_hosts": None}
+
+
+def _recipe_to_20(keys: Keys) -> Keys:
+    if keys.get("shard_model") and keys.get("amp"):
+        return _with_legacy(keys, "float32_gathers")
+    return keys
 
 
 def _recipe_in_result(run: Path) -> Keys:

@@ -1,9 +1,10 @@
-"""A model that fits neither the GPUs nor the hosts is refused before it is built, and ranks build one at a time."""
+"""A model that fits neither the GPUs nor the hosts is refused before it is built, and ranks build it in turns."""
 
 import fcntl
 import multiprocessing
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -70,7 +71,19 @@ def test_a_huge_model_is_refused_without_being_built(learners, tmp_path):
     assert "Use a smaller model" in error_line(MachineError, device.choose, huge, learners, LanguageTask, tmp_path)
 
 
-def test_no_other_rank_of_the_host_builds_its_model_until_this_one_is_on_its_gpu(learners, tmp_path):
+@pytest.mark.parametrize(("free", "at_once"), [(512e9, 8), (256e9, 4), (70e9, 1)])
+def test_as_many_ranks_load_at_once_as_the_host_has_room_for(free, at_once, tmp_path):
+    task = mock.Mock(LanguageTask, estimate_model_size=lambda: SEVEN_BILLION)
+    for rank in range(8):
+        job = mock.Mock(local_rank=rank, local_size=8, gather_on_node=lambda _: [free, 2 * free])
+        job.group.host = "a"
+        job.fixed_group.without_timeout.return_value = job
+        with memory.loading_turn(recipe("--recipe=fine-tune-full"), task, job, tmp_path):
+            pass
+    assert len(list(tmp_path.glob(".lock-model-*"))) == at_once
+
+
+def test_a_ranks_turn_lasts_until_its_model_is_on_its_gpu(learners, tmp_path):
     def try_lock():
         (path,) = tmp_path.glob(".lock-model-*")
         with path.open("a") as file, pytest.raises(BlockingIOError):

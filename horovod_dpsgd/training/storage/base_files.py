@@ -1,0 +1,133 @@
+"""Keep a copy of the files that lie beside a base model's weights, so that an export needs no access to the base.
+
+RUN/.horovod_dpsgd/base/model/, base/tokenizer/, base/sources.json
+"""
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from horovod_dpsgd.errors import DataError, UserError
+from horovod_dpsgd.system.files import write_json
+from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.storage import model_folder, run_folder
+from horovod_dpsgd.training.storage.run_log import CONFIG
+
+FOLDER = Path(run_folder.RECORDS, "base")
+SOURCES = "sources.json"  # the original folder of each part; written last
+PREFIX = "hf:"
+# Only these are copied, because a model's folder may also hold data, credentials or an optimizer's state
+PATTERNS = {
+    "model": (
+        "config.json", "*processor_config.json", "configuration_*.py", "modeling_*.py", "*processing_*.py", "LICENSE*",
+        "NOTICE*",
+    ),
+    "tokenizer": (
+        "tokenizer*.json", "tokenizer.model*", "*piece*.model", "spm.model", "*.tiktoken", "tekken.json", "vocab.*",
+        "merges.txt", "bpe.codes", "special_tokens_map.json", "added_tokens.json", "normalizer.json", "chat_template.*",
+        "additional_chat_templates/*.jinja", "tokenization_*.py",
+    ),
+}  # fmt: skip
+
+
+class Part(NamedTuple):
+    """The base's model or its tokenizer, which may come from another model.
+
+    Attributes:
+        folder: Has the files now, and the config.json by which AutoTokenizer may choose its class.
+        source: The folder that the run has read.
+    """
+
+    kind: str
+    folder: Path
+    source: Path
+
+    def files(self) -> list[Path]:
+        found = (path for pattern in PATTERNS[self.kind] for path in self.folder.glob(pattern))
+        return sorted({path.relative_to(self.folder) for path in found if path.is_file()})
+
+
+def store(run: Path, recipe: Recipe) -> None:
+    """Copy the base's files to a run that starts, or that is too old to have them. Raises UserError."""
+    names = _names(dict(recipe))
+    if not names or (recipe.stored_run and (run / FOLDER / SOURCES).exists()):
+        return
+    parts = _originals(names)
+    try:
+        with run_folder.writing(run, "base"):
+            if (run / FOLDER).exists():
+                shutil.rmtree(run / FOLDER)
+            (run / FOLDER).mkdir(parents=True)
+            for kind, part in parts.items():
+                for file in {Path(model_folder.MODEL_CONFIG), *part.files()}:
+                    if (part.folder / file).exists():
+                        model_folder.copy_file(part.folder / file, run / FOLDER / kind / file)
+            write_json(run / FOLDER / SOURCES, {kind: str(part.source) for kind, part in parts.items()})
+    except OSError as error:
+        raise UserError(f"cannot write {run / FOLDER}: {error}") from error
+
+
+def find(run: Path) -> dict[str, Part]:
+    """Return the parts of a run's base by their kind. Those of an older run are looked for where it has read them."""
+    path = run / FOLDER / SOURCES
+    if path.exists():
+        try:
+            sources = json.loads(path.read_text())
+        except (OSError, ValueError) as error:
+            raise DataError(f"cannot read {path}, which may be removed: {error}") from error
+        return {kind: Part(kind, run / FOLDER / kind, Path(sources[kind])) for kind in PATTERNS if kind in sources}
+    if not (run / CONFIG).exists():
+        return {}
+    keys, _ = recipe_file.read(run / CONFIG)
+    base = model_folder.adapter_config(run).get("base_model_name_or_path")
+    if base:  # unlike the recipe's path, that one is absolute
+        keys["model"] = PREFIX + base
+    names = _names(keys)
+    parts = _originals(names)
+    if "model" in names.keys() - parts.keys():
+        say(
+            f"warning: the base model {names['model']} is not found, so the export may lack files such as its processor"
+        )
+    return parts
+
+
+def _names(recipe: dict[str, Any]) -> dict[str, str]:
+    """Return the name or folder of each part."""
+    if not recipe["model"].startswith(PREFIX):
+        return {}
+    model = recipe["model"].removeprefix(PREFIX)
+    return {"model": model, "tokenizer": str(recipe.get("data_options", {}).get("tokenizer") or model)}
+
+
+def _originals(names: dict[str, str]) -> dict[str, Part]:
+    folders = {name: _folder_of(name) for name in set(names.values())}
+    parts = {}
+    for kind, name in names.items():
+        folder = folders[name]
+        if folder:
+            parts[kind] = Part(kind, folder, folder)
+    return parts
+
+
+def _folder_of(name: str) -> Path | None:
+    """Return a model's own folder, or that in the hub's cache, with the files that transformers has not needed."""
+    if Path(name).exists():
+        return Path(name).resolve() if Path(name).is_dir() else None
+    try:
+        import huggingface_hub
+
+        cached = [huggingface_hub.try_to_load_from_cache(name, file) for file in ("config.json", "tokenizer.json")]
+    except (ImportError, ValueError):  # then it is no model of the hub
+        return None
+    snapshot = next((Path(file).parent.resolve() for file in cached if isinstance(file, str)), None)
+    if snapshot and not huggingface_hub.constants.HF_HUB_OFFLINE:
+        patterns = [*PATTERNS["model"], *PATTERNS["tokenizer"]]
+        try:
+            huggingface_hub.utils.disable_progress_bars()
+            huggingface_hub.snapshot_download(name, revision=snapshot.name, allow_patterns=patterns)
+        except Exception as error:  # the network and the hub have their own exception classes
+            say(f"warning: an export gets only those files of {name} that are in the cache ({type(error).__name__})")
+    return snapshot

@@ -1,0 +1,111 @@
+"""An export is its base's folder with new weights."""
+
+import json
+import shutil
+from unittest import mock
+
+import pytest
+import torch
+from safetensors.torch import load_file
+from support.dialogues import transformers
+from support.inference_commands import refusal, train
+from support.pretrained import chat_task, labelled, save_encoder, save_language_model, task_of
+
+from horovod_dpsgd import export
+from horovod_dpsgd.training.storage import base_files, portable_files, transformers_layout
+
+pytestmark = pytest.mark.usefixtures("cache")
+ROPE = {"rope_theta": 5e5, "rope_scaling": {"rope_type": "linear", "factor": 2.0}}
+UNCHANGED = ("tokenizer.json", "tokenizer_config.json", "tokenizer.model", "preprocessor_config.json", "LICENSE")
+
+
+def exported(run, target, *options):
+    with mock.patch("sys.argv", ["export", str(run), str(target), *options]):
+        export.main()
+    return target
+
+
+def config_in(folder):
+    return json.loads((folder / "config.json").read_text())
+
+
+@pytest.fixture
+def base(tmp_path):
+    """In the layout of transformers 4, which most models on the hub have."""
+    folder = save_language_model(tmp_path / "base")
+    config = {key: value for key, value in config_in(folder).items() if key not in ("rope_parameters", "dtype")}
+    (folder / "config.json").write_text(json.dumps(config | ROPE | {"torch_dtype": "bfloat16"}))
+    for name in (*UNCHANGED[2:], "secret.json"):
+        (folder / name).write_text("{}")
+    return folder
+
+
+@pytest.mark.parametrize(("lora_rank", "has_copy"), [(0, True), (0, False), (2, True)])
+def test_what_the_run_has_not_changed_is_the_bases(base, learners, tmp_path, lora_rank, has_copy):
+    task = chat_task(base, model_options={"lora_rank": lora_rank})
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    if has_copy:  # runs up to 0.10.0 have none
+        base_files.store(run, task.recipe)
+    if has_copy and not lora_rank:
+        base = base.rename(tmp_path / "gone")
+    model = exported(run, tmp_path / "model", "--merge")
+    assert config_in(model) == config_in(base) | {"dtype": "float32", "torch_dtype": "float32"}
+    assert all((model / name).read_bytes() == (base / name).read_bytes() for name in UNCHANGED)
+    assert not (model / "secret.json").exists()
+
+    small = exported(run, tmp_path / "small", "--merge", "--dtype=bfloat16")
+    rounded = {name: tensor.bfloat16() for name, tensor in load_file(model / "model.safetensors").items()}
+    torch.testing.assert_close(load_file(small / "model.safetensors"), rounded, rtol=0, atol=0)
+    assert config_in(small) == config_in(base) | {"dtype": "bfloat16"}
+
+
+def test_a_classifier_keeps_its_labels_and_its_length(learners, tmp_path):
+    save_encoder(tmp_path / "base", num_labels=5)
+    task = task_of("passages", tmp_path / "base", labelled("xyz"), {"max_length": 6})
+    model = exported(train(task.recipe, task, learners, tmp_path / "run"), tmp_path / "model")
+    assert config_in(model)["label2id"] == {"x": 0, "y": 1, "z": 2}
+    assert transformers.AutoTokenizer.from_pretrained(model).model_max_length == 6
+
+
+def test_the_files_of_another_tokenizer_are_not_exported(base, learners, tmp_path, capsys):
+    task = chat_task(base)
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    model = exported(run, tmp_path / "model")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(base)
+    tokenizer.add_special_tokens({"additional_special_tokens": ["<new>"]})
+    tokenizer.save_pretrained(run / "export")
+    exported(run, model)
+    settings = json.loads((model / "tokenizer_config.json").read_text())
+    assert settings["additional_special_tokens"] == ["<new>"] and not settings.get("extra_special_tokens")
+    assert settings["tokenizer_class"] == "PreTrainedTokenizerFast" and not (model / "tokenizer.model").exists()
+
+    shutil.rmtree(base)
+    config = config_in(exported(run, tmp_path / "alone"))
+    assert (config["rope_theta"], config["rope_scaling"]["factor"]) == (5e5, 2)
+    assert "is not found" in capsys.readouterr().err
+
+
+def test_neither_the_base_is_replaced_nor_old_weights_are_served(base, learners, tmp_path):
+    task = chat_task(base)
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    for target in (base, base / "model.safetensors"):
+        assert "is the base model" in refusal(exported, run, target)
+
+    before = {path: path.read_bytes() for path in base.iterdir()}
+    links = tmp_path / "links"  # as in the hub's cache
+    links.mkdir()
+    for path in before:
+        (links / path.name).symlink_to(path)
+    exported(run, links)
+    assert before == {path: path.read_bytes() for path in base.iterdir()}
+    (links / "model.safetensors.index.json").touch()
+    assert "another model's weights" in refusal(exported, run, links)
+
+
+def test_a_vision_tower_that_is_left_out_is_named(base, tmp_path, capsys):
+    files = shutil.copytree(base, tmp_path / "files")
+    whole = {"model_type": "llava", "text_config": config_in(base), "vision_config": {"hidden_size": 8}}
+    transformers_layout.write_config(base / "config.json", whole)
+    portable_files.rewrite(files, tmp_path, {"model": base_files.Part("model", base, base)}, None)
+    assert "vision_config" in capsys.readouterr().err and not (tmp_path / "preprocessor_config.json").exists()
+    assert config_in(tmp_path).items() >= whole["text_config"].items()

@@ -1,0 +1,79 @@
+"""A full disk neither ends a run that can still be saved, nor costs its last good checkpoint."""
+
+import errno
+import shutil
+from contextlib import closing
+from types import SimpleNamespace
+
+import pytest
+from support.checkpoints import OneLearner, save_steps, state
+
+from benchmarks.cv.mnist_task import MnistTask
+from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
+from horovod_dpsgd.training import Recipe
+from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.startup import disk
+from horovod_dpsgd.training.storage import checkpoint, run_folder
+
+
+def no_space(*_):
+    raise OSError(errno.ENOSPC, "No space left on device")
+
+
+@pytest.fixture
+def trainer(learners, tmp_path):
+    keys = dict(task="mnist", model="mlp", synthetic=True, optimizer="adam", lr=1e-3, batch_size=2)
+    recipe = Recipe(**keys, max_steps=4, checkpoint_every=1, keep=2)
+    with closing(Trainer(recipe, MnistTask(recipe), learners, tmp_path)) as made:
+        yield made
+
+
+def fail_in_step(step, monkeypatch):
+    def write(path, content):
+        write_state(path, content)
+        assert len(list(path.parents[1].iterdir())) <= 2, "the surplus goes first"
+        if content["algorithm"]["step"] == step:
+            no_space()
+
+    monkeypatch.setattr(checkpoint, "write_state", write)
+
+
+def test_training_continues_after_a_failed_save(trainer, tmp_path, monkeypatch, capsys):
+    fail_in_step(3, monkeypatch)
+    monkeypatch.setattr(trainer.state.log._events, "add_scalar", no_space)
+    assert trainer.train()["steps"] == 4
+    assert sorted(map(checkpoint.step_of, tmp_path.glob("checkpoints/*"))) == [2, 4]
+    said = capsys.readouterr().out
+    assert "step 3 is not saved" in said and "checkpoint after step 2 (saved in" in said
+
+
+def test_a_failed_last_save_is_an_error_and_leaves_nothing(trainer, tmp_path, monkeypatch):
+    fail_in_step(4, monkeypatch)
+    with pytest.raises(CheckpointError, match="No space left"):
+        trainer.train()
+    assert [path.name for path in tmp_path.glob("checkpoints/*")] == ["step-00000003"]
+
+
+def test_the_last_good_checkpoint_outlives_a_newer_damaged_one(tmp_path, monkeypatch):
+    save_steps(tmp_path, 1, 2)
+    (tmp_path / "step-00000002/learner-000.pt").unlink()
+    monkeypatch.setattr(checkpoint, "write_state", no_space)
+    with pytest.raises(CheckpointError):
+        checkpoint.save(tmp_path, 3, state(3), OneLearner(), keep=2, last_good=tmp_path / "step-00000001")
+    assert checkpoint.newest(tmp_path, print).step == 1
+
+
+def test_a_resume_first_deletes_what_a_killed_save_has_left(tmp_path):
+    (tmp_path / "checkpoints/.step-00000002.partial").mkdir(parents=True)
+    run_folder.claim(tmp_path, resume=True)
+    assert not any(tmp_path.glob("checkpoints/*"))
+
+
+@pytest.mark.parametrize(("models", "warns"), [(6.9, True), (7.1, False)])
+def test_the_start_compares_the_disk_with_two_checkpoints_and_the_best_model(
+    trainer, models, warns, monkeypatch, capsys
+):
+    free = models * sum(p.nbytes for p in trainer.model.parameters())
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=free, free=free))
+    disk.check(trainer.state)
+    assert ("has room for" in capsys.readouterr().err) == warns
