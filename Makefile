@@ -100,7 +100,7 @@ quick: WORKERS = 2
 quick: env
 	$(IN_VENV) ruff check .
 	$(IN_VENV) ruff format --check .
-	$(PYTEST) --quick --durations=10 $(addprefix tests/,$(QUICK))
+	$(PYTEST) --quick --cpu-times=10 $(addprefix tests/,$(QUICK))
 
 check: lint
 	$(PYTEST) -m "not mpi"

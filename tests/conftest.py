@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 import simulated_gpu
+from support.cpu_time import CpuTime
 
 from benchmarks.measurements.harness import mpi
 from horovod_dpsgd.system import cgroups, launching
@@ -42,6 +43,7 @@ def find_program(name: str) -> Path:
 def pytest_addoption(parser):
     parser.addoption("--soak", action="store_true", help="run only the slow tests, and the long forms of others")
     parser.addoption("--quick", action="store_true", help="run only the cheap tests, and those named test_quick_*")
+    parser.addoption("--cpu-times", type=int, default=30, metavar="N", help="list the N tests with the most CPU time")
 
 
 @pytest.fixture
@@ -168,6 +170,8 @@ if simulated_gpu.why_not() is None:
 def pytest_configure(config):
     """Starts the servers that all workers of `pytest -n` share. Workers find them by environment variables."""
     config.addinivalue_line("markers", "costly: starts no job, but takes too long for --quick")
+    folder = session_resources.enter_context(tempfile.TemporaryDirectory(prefix="cpu-time-"))
+    config.pluginmanager.register(CpuTime(Path(folder)))
     if config.getoption("numprocesses", None):
         try:  # learners share cores. Under this policy, one that wakes up to poll does not preempt one that computes
             os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))

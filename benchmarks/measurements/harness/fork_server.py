@@ -22,12 +22,14 @@ from benchmarks.measurements.harness.proxy import FORWARDED, end_as, inherited_f
 from horovod_dpsgd.system.processes import end_with_parent
 
 PIDFD_OPEN = 434  # Linux's number. The module os of conda's Python lacks this call
+CPU_LOG = "FORK_SERVER_CPU_LOG"  # a proxy's variable: the file that gets a line with the CPU seconds of its child
 
 
 class Child(NamedTuple):
     proxy: socket.socket
     pidfd: int  # readable once the child has ended
     arguments: list[str]
+    cpu_log: str | None
 
 
 class ForkServer:
@@ -58,7 +60,11 @@ class ForkServer:
         """Kill a child unless it has ended, and pass its exit status to its proxy."""
         os.kill(pid, signal.SIGKILL)
         child = self.children.pop(pid)
-        status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        _, wait_status, usage = os.wait4(pid, 0)
+        status = os.waitstatus_to_exitcode(wait_status)
+        if child.cpu_log:
+            with suppress(FileNotFoundError), open(child.cpu_log, "a") as log:  # its reader may have ended
+                log.write(f"{usage.ru_utime + usage.ru_stime:.3f}\n")
         os.close(child.pidfd)
         with child.proxy, suppress(ConnectionError):  # the proxy may have ended
             child.proxy.sendall(f"{status}\n".encode())
@@ -98,7 +104,8 @@ class ForkServer:
         for file in files[:3]:
             os.close(file)
         self._pmi_files += files[3:]
-        self.children[pid] = Child(proxy, ctypes.CDLL(None).syscall(PIDFD_OPEN, pid, 0), request["arguments"])
+        pidfd = ctypes.CDLL(None).syscall(PIDFD_OPEN, pid, 0)
+        self.children[pid] = Child(proxy, pidfd, request["arguments"], request["environment"].get(CPU_LOG))
         return None
 
     def _take_over(self, proxy: socket.socket, request: dict[str, Any], files: list[int]) -> None:
