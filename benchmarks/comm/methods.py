@@ -36,7 +36,7 @@ def make_exchange(learners: Learners, weights: torch.Tensor, graph: str, compres
         codec = False
     elif not isinstance(compression, str):
         codec = ModuloCodec(parameters, compression, made, groups=[0])
-    return gossip.create(learners, parameters, made, codec, ahead=True)
+    return gossip.create(learners, parameters, made, codec, publishes_early=True)
 
 
 class OtherMethods:

@@ -58,7 +58,7 @@ def main() -> None:
 def _exchange(learners: Learners, nbytes: int, way: str) -> gossip.Exchange:
     parameters = FlatParameters(torch.nn.ParameterList([torch.rand(nbytes // 4)]))
     with choosing(way):
-        exchange = gossip.create(learners, parameters, topology.create("matching", learners.size), ahead=True)
+        exchange = gossip.create(learners, parameters, topology.create("matching", learners.size), publishes_early=True)
     if way not in exchange.route:
         refuse(learners, f"{way} is not possible here: the weights travel by {exchange.route}")
     return exchange

@@ -86,7 +86,7 @@ def _compare(model: str, stopwatch: measure.Stopwatch, output: Output) -> None:
         memory_before = _memory_in_use()
         with choosing(way):
             create = gossip.AllReduceExchange if way == ALL_REDUCE else gossip.create
-            exchanges[way] = create(learners, algorithm.part, algorithm.topology, ahead=True)
+            exchanges[way] = create(learners, algorithm.part, algorithm.topology, publishes_early=True)
         if way not in exchanges[way].route:
             refuse(learners, f"{way} is not possible here: the weights travel by {exchanges[way].route}")
         one_round(way)  # MPI allocates its buffers at the first transfer

@@ -52,12 +52,11 @@ EXPLAINED = (
 def setting(net: Net, learners: int, link: str = "", disturbed: str = "") -> list[Cell]:
     """Return the methods that differ on one host or, if `link` has a rate, on two emulated ones.
 
-    Two learners are partners in every topology. SSGD waits for late learners with any optimizer. The hierarchical
-    topology does not work on GPUs, which the paper's scale needs.
+    Two learners are partners in every topology. SSGD waits for late learners with any optimizer.
     """
     left_out = {
         "dpsgd-ring": learners == 2,
-        "dpsgd-hierarchical": learners == 2 or net is CIFAR10,
+        "dpsgd-hierarchical": learners == 2,
         "ssgd-lamb": disturbed,
     }
     place, host = (f"two emulated hosts, link of {link}", f"two-hosts-{link}") if link else ("one host", "one-host")

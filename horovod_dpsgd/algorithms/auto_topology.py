@@ -9,7 +9,6 @@ That makes `backward()` collective among a host's ranks, so only the training pr
 `training.config.topology_choice`). A script gets a hint.
 """
 
-import functools
 import logging
 from collections import Counter
 from collections.abc import Sequence
@@ -19,9 +18,11 @@ from statistics import fmean
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.job.placement import are_hosts_equal
 from horovod_dpsgd.mixing import Mixing, refusal
+from horovod_dpsgd.system.once import Once
 from horovod_dpsgd.topology import Doubling, Hierarchical, Matching
 
 log = logging.getLogger(__name__)
+_warn_once = Once(log.warning)
 
 COMPRESSION = 4.0  # with a learner on each rank
 HOST_COMPRESSION = 16.0  # with each host as one learner, on a link that has not been measured
@@ -97,6 +98,3 @@ def suggest(algorithm: Algorithm, setting: str, host_setting: str | None = None)
 
 def _megabytes(nbytes: float) -> str:
     return f"{nbytes / 1e6:,.1f} MB"
-
-
-_warn_once = functools.cache(log.warning)

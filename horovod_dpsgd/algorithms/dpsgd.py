@@ -58,9 +58,8 @@ class DPSGD(Decentralized):
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings
         codec = self.make_codec() if settings.compressed else False
-        # Whether the next step's weights can be published as soon as this step has ended
-        ahead = settings.ahead and not self.mixes_after_update and self.replica.size == 1
-        return gossip.create(self.counterparts, self.part, self.topology, codec, ahead, settings.mixing_delay)
+        publishes_early = settings.ahead and not self.mixes_after_update and self.replica.size == 1
+        return gossip.create(self.counterparts, self.part, self.topology, codec, publishes_early, settings.mixing_delay)
 
     def _exchange_of(self, moments: FlatParameters) -> gossip.Exchange:
         """Return an exchange for the optimizer's moments, with the same partners as the weights."""
@@ -76,7 +75,7 @@ class DPSGD(Decentralized):
     def begin_step(self) -> None:
         """Start to send the weights, which then travel during forward and backward.
 
-        If the exchange runs `ahead`, the last `end_step` has done that already, and only the first step sends here.
+        If the exchange publishes early, the last `end_step` has done that already, and only the first step sends here.
         """
         if not self.mixes_after_update:
             self._publish()  # w_j(t)
@@ -107,7 +106,7 @@ class DPSGD(Decentralized):
         self.compare_gradients()
         if self._link_hint:
             self._link_hint.end_step(self.exchange, self.settings.compression_ratio, not self.mixes_after_update)
-        if self.exchange.ahead:  # the transfer then overlaps with loading the next batch too
+        if self.exchange.publishes_early:  # the transfer then overlaps with loading the next batch too
             self.exchange.publish()  # w_j(t+1)
 
     def _publish(self) -> None:
@@ -206,7 +205,7 @@ class DPSGD(Decentralized):
     def load_own_state(self, state: dict[str, Any]) -> None:
         super().load_own_state(state)
         if self.mixes_after_update:
-            self.exchange.ahead = False
+            self.exchange.publishes_early = False
 
         exchange_state = state
         if self.replica.state_key:

@@ -11,6 +11,7 @@ from horovod_dpsgd.gossip.exchange import Exchange, ExchangeTimes
 from horovod_dpsgd.gossip.transports.link_trial import Link
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import refusal
+from horovod_dpsgd.system.once import Once
 from horovod_dpsgd.topology import shares_of
 
 log = logging.getLogger(__name__)
@@ -54,7 +55,7 @@ class SlowLinkHint:
         self._times: list[ExchangeTimes] = []
         self._last_reports: dict[int, int] = {}  # their turns, by learner
         self._hint = ""  # until all learners have reported
-        self._has_warned = False
+        self._warn_once = Once(log.warning)
 
     @staticmethod
     def can_help(exchange: Exchange, settings: Settings) -> bool:
@@ -119,9 +120,8 @@ class SlowLinkHint:
         others = self._learners.training()[1:]
         if not others or any(self._last_reports.get(k) != self._turn for k in others):
             return
-        if not self._has_warned and self._learners.whereabouts.of_job.rank == 0:  # each rank of a learner gets here
-            log.warning(self._hint)
-        self._has_warned = True
+        if self._learners.whereabouts.of_job.rank == 0:  # each rank of a learner gets here
+            self._warn_once("%s", self._hint)
         self._hint = ""
 
     def close(self) -> None:

@@ -12,6 +12,8 @@ published, which keeps their mean, and a pair is stable if one of the two averag
 import logging
 from typing import Any
 
+from horovod_dpsgd.system.once import Once
+
 log = logging.getLogger(__name__)
 
 MIN_STEPS = 10  # fewer hardly change the curvature, and occur when learners start or stop one after the other
@@ -28,7 +30,7 @@ class TrainedAlone:
     def __init__(self, can_reorder: bool) -> None:
         self.steps = 0
         self._can_reorder = can_reorder
-        self._has_warned = False
+        self._warn_once = Once(log.warning)
 
     @property
     def needs_update_first(self) -> bool:
@@ -44,14 +46,13 @@ class TrainedAlone:
         if learners == 1:
             self.steps += 1
             return
-        if self.steps < MIN_STEPS or self._has_warned or not may_warn:
+        if self.steps < MIN_STEPS or not may_warn:
             return
-        self._has_warned = True
         if self._can_reorder:
             remedy = "So they now average after the update, as with mix_after_update, and wait for each exchange"
         else:
             remedy = "If the loss rises now, halve the learning rate, or use neither asynchronous nor mixing_delay"
-        log.warning(
+        self._warn_once(
             "one learner has trained alone for %d steps, and may have reached weights at which several learners that "
             "average before their update drift apart. %s",
             self.steps,

@@ -31,26 +31,26 @@ def create(
     learners: Learners,
     parameters: FlatParameters,
     topology: Topology,
-    compressed: bool | Codec = False,
-    ahead: bool = False,
+    codec: bool | Codec = False,
+    publishes_early: bool = False,
     delay: int = 0,
 ) -> Exchange:
     """Return a new exchange for a topology. Collective. The arguments are those of `Exchange`.
 
     Raises:
-        ValueError: For `compressed` with a topology that sums weights on the way, and for a delay that is not below
+        ValueError: For a codec with a topology that sums weights on the way, and for a delay that is not below
             the topology's local steps.
     """
     if delay >= topology.local_steps:
         raise ValueError(f"mixing_delay {delay} must be below local_steps, which are {topology.local_steps}")
-    if compressed and topology.summed:
+    if codec and topology.summed:
         raise ValueError(f"topology {topology.name} exchanges no rounded weights: choose one with few partners")
-    arguments = learners, parameters, topology, compressed, ahead, delay
+    arguments = learners, parameters, topology, codec, publishes_early, delay
     if isinstance(topology.graph, Hierarchical):
         with suppress(NoNccl):
             return NcclNodeExchange(*arguments)
     try:
-        kind = _kind(learners, parameters, topology, compressed)
+        kind = _kind(learners, parameters, topology, codec)
         return kind(*arguments)
     except NoSharedMemory:
         kind = _kind_without_shared_memory(learners, parameters, topology)
@@ -66,19 +66,17 @@ def _kind_without_shared_memory(learners: Learners, parameters: FlatParameters, 
     return HostMemoryExchange
 
 
-def _kind(
-    learners: Learners, parameters: FlatParameters, topology: Topology, compressed: bool | Codec
-) -> type[Exchange]:
+def _kind(learners: Learners, parameters: FlatParameters, topology: Topology, codec: bool | Codec) -> type[Exchange]:
     graph = topology.graph
     if isinstance(graph, Hierarchical):
         return NodeExchange
     if isinstance(learners, ElasticLearners):
         return ElasticExchange
 
-    is_sum_of_all = isinstance(graph, Complete) and not isinstance(compressed, ModuloCodec)  # codes cannot be summed
+    is_sum_of_all = isinstance(graph, Complete) and not isinstance(codec, ModuloCodec)  # codes cannot be summed
     if is_sum_of_all and learners.size > 2:
-        return _kind_for_complete(learners, parameters, bool(compressed))
-    if is_sum_of_all and compressed and learners.group.uses_mpi and learners.nodes > 1:
+        return _kind_for_complete(learners, parameters, bool(codec))
+    if is_sum_of_all and codec and learners.group.uses_mpi and learners.nodes > 1:
         return AllReduceExchange
     if not learners.group.uses_mpi and takes_nccl(learners.group, parameters.device):
         return NcclExchange

@@ -35,6 +35,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, copy_by_dtype
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.pytorch.tensors import difference
+from horovod_dpsgd.system.once import Once
 from horovod_dpsgd.topology import Topology
 
 log = logging.getLogger(__name__)
@@ -61,8 +62,9 @@ class Exchange(ABC):
         learners: The ranks that exchange weights.
         parameters: The weights.
         topology: Who averages with whom in each step.
-        compressed: The codec that makes the messages. True stands for copies in bfloat16, and False for exact ones.
-        ahead: Whether nothing changes the weights between `publish` and `mix`, as in the training loop.
+        codec: What makes the messages. True stands for copies in bfloat16, and False for exact ones.
+        publishes_early: Whether each step ends by publishing for the next, as in the training loop. Nothing may then
+            change the weights between `publish` and `mix`.
         delay: The steps between publishing and mixing. Exchanges must be more than this many steps apart.
 
     Attributes:
@@ -73,7 +75,6 @@ class Exchange(ABC):
     """
 
     route: str
-    _has_warned = False
     _engine: ProgressEngine | None = None  # made by `_allocate` if messages need one
 
     def __init__(
@@ -81,16 +82,17 @@ class Exchange(ABC):
         learners: Learners,
         parameters: FlatParameters,
         topology: Topology,
-        compressed: bool | Codec = False,
-        ahead: bool = False,
+        codec: bool | Codec = False,
+        publishes_early: bool = False,
         delay: int = 0,
     ) -> None:
         self.learners = learners
         self.parameters = parameters
         self.topology = topology
-        self.codec = compressed if isinstance(compressed, Codec) else CopyCodec(parameters, compressed)
-        self.ahead = ahead and not delay
+        self.codec = codec if isinstance(codec, Codec) else CopyCodec(parameters, codec)
+        self.publishes_early = publishes_early and not delay
         self.delay = delay
+        self._warn_once = Once(log.warning)
         self._blocks = Blocks(parameters)
         self._rounding = Rounding(parameters)
         self._on_device: Tensor | None = None  # the message on the GPU, if it is published in host memory
@@ -188,7 +190,7 @@ class Exchange(ABC):
 
     def mix(self) -> bool:
         """Wait for the others' weights, and mix them into the model's, in place. Returns whether that was due."""
-        if self.ahead or self._published != self.step:
+        if self.publishes_early or self._published != self.step:
             self.is_unchanged = True  # nothing can come between publishing and mixing
         self.publish()
         start = time.perf_counter()
@@ -250,7 +252,7 @@ class Exchange(ABC):
                 self._mix_block(block)
             return
         terms = self._terms()
-        if not self.ahead:
+        if not self.publishes_early:
             self._gpu.leave_out_non_finite(self._own, [buffer for buffer, _ in terms if buffer is not self._own])
         if self.is_unchanged:
             self._gpu.assign(terms)
@@ -262,15 +264,14 @@ class Exchange(ABC):
 
         In the training loop nobody goes back. A GPU decides by itself, and the host hears of it a step later.
         """
-        if self.ahead:
+        if self.publishes_early:
             return True
         if self._gpu:
             are_finite = self._gpu.were_finite()
         else:
             are_finite = all(looks_finite(theirs, own) for own, theirs in self._arrived())
-        if not (are_finite or self._has_warned):
-            self._has_warned = True
-            log.warning(
+        if not are_finite:
+            self._warn_once(
                 "learner %d, step %d: others have weights that are not finite, which are left out of the average",
                 self.learners.rank,
                 self.step,

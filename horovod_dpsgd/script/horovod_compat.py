@@ -3,7 +3,6 @@
 Horovod is never imported here. If the script has imported it, only its public names are read.
 """
 
-import functools
 import inspect
 import sys
 import traceback
@@ -17,6 +16,9 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.combined import members_of
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
+from horovod_dpsgd.system.once import Once
+
+_warn_once = Once(log.warning)
 
 STALL_HINT = (
     "Unless a rank is just slow, it probably waits in a collective call of Horovod, such as hvd.allreduce() or "
@@ -71,11 +73,6 @@ def check_reduction(op: int | None, process_set: Any) -> None:
             "DPSGD averages over all ranks of the job, so process_set must contain them all: start a separate job for "
             "each of Horovod's process sets"
         )
-
-
-@functools.cache
-def _warn_once(message: str) -> None:
-    log.warning(message)
 
 
 def check_size(ranks: int) -> None:

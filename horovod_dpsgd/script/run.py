@@ -8,7 +8,7 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cache, cached_property, partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, from_root
 from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.system.once import Once
 
 # Saves that take this share of the time, and so many seconds in all, are worth a hint.
 SLOW_SAVES = 0.1
@@ -75,7 +76,7 @@ class TrainingRun:
         self.before_training: list[Callable[[], None]] = []
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
         self._optional: set[int] = set()  # the indices in `registered` of the objects given to `register_optional`
-        self._warn_once = cache(log.warning)
+        self._warn_once = Once(log.warning)
         self._reader: Reader | None = None
         self._last_step = 0
         self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
@@ -139,7 +140,7 @@ class TrainingRun:
                 check_packable(state)
             except TypeError as error:
                 name = type(self.registered[index]).__name__
-                self._warn_once("a new learner will not receive the %s, as %s", name, str(error))
+                self._warn_once("a new learner will not receive the %s, as %s", name, str(error), subject=name)
                 return None
         return state
 

@@ -25,4 +25,6 @@ def test_a_model_whose_output_layer_gets_its_shape_by_tying(tmp_path):
     sizes = {"vocab_size": 8, "decoder_vocab_size": 16, "d_model": 16, "decoder_layers": 0}
     transformers.MarianConfig(**sizes, pad_token_id=0, decoder_start_token_id=0).save_pretrained(tmp_path)
     weights = pretrained.saved_model("AutoModelForCausalLM", tmp_path).state_dict()
-    pretrained.saved_language_model(tmp_path, weights).load_state_dict(weights)
+    model = pretrained.saved_language_model(tmp_path, weights)
+    model.load_state_dict(weights)
+    assert model.get_output_embeddings().weight is model.get_input_embeddings().weight

@@ -25,8 +25,8 @@ def forget(folder):
             del sys.modules[name]
     sys.path[:] = [path for path in sys.path if not path.startswith(str(folder))]
     user_code._imported.clear()
-    task_checks.warn_once.cache_clear()
-    task_checks.say_once.cache_clear()
+    task_checks.warn_once.forget()
+    task_checks.say_once.forget()
 
 
 @pytest.fixture(autouse=True)

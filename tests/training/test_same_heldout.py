@@ -83,7 +83,7 @@ def test_shards_overlap_only_if_the_ranks_have_split_differently(ranks):
 @pytest.fixture
 def said(learners, capsys):
     def evaluate(rows, folder, is_stored=False, **keys):
-        task_checks.warn_once.cache_clear()
+        task_checks.warn_once.forget()
         recipe = Recipe(**KEYS, **keys)
         recipe.stored_run = folder if is_stored else None
         with same_heldout.HeldoutCheck(SimpleNamespace(), recipe, folder).watching(learners) as sketches:

@@ -45,17 +45,17 @@ class PairAveraging(PairProtocol[int]):
     staleness: a histogram of steps by the number of averages that changed x_j between the copy w_j, at which the
         gradient was taken, and the update. The step's own average counts; under DPSGD it would be 1 for all steps.
     exposed_seconds: exposed communication of the last step: waiting for locks, and averaging.
-    ahead: only the block of `mixed` changes w_j. If False, changes to w_j since the last step are added to x_j.
+    owns_weights: only the block of `mixed` changes w_j. If False, changes since the last step are added to x_j.
     coding: of the messages between nodes.
     """
 
-    def __init__(self, learners: Learners, parameters: FlatParameters, ahead: bool, coding: PairCoding) -> None:
+    def __init__(self, learners: Learners, parameters: FlatParameters, owns_weights: bool, coding: PairCoding) -> None:
         super().__init__(parameters, coding)
         self.learners = learners
         self._rounding = Rounding(parameters)
         self.window = Window(learners, lambda _: [parameters.numel], parameters.dtype)
         self.shared = self.window.areas[0].zero_()  # copies skip the padding
-        self._last: Tensor | None = None if ahead else parameters.zeros()  # w_j at the end of the last step
+        self._last: Tensor | None = None if owns_weights else parameters.zeros()  # w_j at the end of the last step
         self.staleness: Counter[int] = Counter()
         self.exposed_seconds = 0.0
         self._closed = False

@@ -21,9 +21,11 @@ from horovod_dpsgd.gossip.transports.partners import PartnerExchange
 from horovod_dpsgd.gossip.transports.staging import staging
 from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.waiting import UNEQUAL
+from horovod_dpsgd.system.once import Once
 from horovod_dpsgd.topology import TOPOLOGIES
 
 log = logging.getLogger(__name__)
+_warn_once = Once(log.warning)
 
 # The window's counters: the last step whose weights are published, the number of steps mixed, and whether this learner
 # has left the exchange.
@@ -40,16 +42,13 @@ class HostMemoryExchange(PartnerExchange):
     more than on CPUs.
     """
 
-    _has_warned_of_messages = False  # in this process
-
     def _allocate(self) -> None:
         learners = self.learners
         parameters = self.parameters
         areas = min(2, learners.local_size)  # messages need only one: their step ends when they are sent
         self.window = Window(learners, lambda _: [self._size_with_header] * areas, self.codec.dtype, is_required=False)
-        if self.window.problem and learners.rank == 0 and not HostMemoryExchange._has_warned_of_messages:
-            HostMemoryExchange._has_warned_of_messages = True
-            log.warning("weights are exchanged by messages, which is slower, because %s", self.window.problem)
+        if self.window.problem and learners.rank == 0:
+            _warn_once("weights are exchanged by messages, which is slower, because %s", self.window.problem)
         self._inboxes: list[Tensor] = []
         if learners.nodes > 1 or self.window.problem:
             self._start_engine()

@@ -12,7 +12,7 @@ import torch
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
 from horovod_dpsgd.gossip.transports.messages import GlooMessages, MPIMessages
 from horovod_dpsgd.gossip.transports.mpi_window import NoWindow
-from horovod_dpsgd.gossip.transports.one_sided import OneSidedMessages, trial_partners
+from horovod_dpsgd.gossip.transports.one_sided import OneSidedTransport, trial_partners
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import rdma, tcp
@@ -47,7 +47,7 @@ def find(learners: Learners, messages: MPIMessages | GlooMessages) -> NetworkInU
     Returns None if MPI refuses the trial's window, as when the exchange has locked all the memory that a rank may.
     """
     try:
-        interfaces = _tcp_interfaces(learners, isinstance(messages, OneSidedMessages))
+        interfaces = _tcp_interfaces(learners, isinstance(messages, OneSidedTransport))
     except NoWindow:
         return None
     cards_by_rank = learners.gather(rdma.active_cards(), WHAT)
@@ -72,7 +72,7 @@ def find(learners: Learners, messages: MPIMessages | GlooMessages) -> NetworkInU
 def _tcp_interfaces(learners: Learners, is_one_sided: bool) -> list[str]:
     """Swap a message between nodes, and return the interfaces on which TCP has brought it here, if any. Collective."""
     message = torch.zeros(TRIAL_BYTES, dtype=torch.uint8, device="cpu")
-    puts = OneSidedMessages(learners, message, 1, TRIAL_BYTES) if is_one_sided else None
+    puts = OneSidedTransport(learners, message, 1, TRIAL_BYTES) if is_one_sided else None
     inbox = puts.inboxes[0] if puts else torch.empty_like(message)
     engine = ProgressEngine(learners, puts)
 
@@ -92,7 +92,7 @@ def _tcp_interfaces(learners: Learners, is_one_sided: bool) -> list[str]:
 def _open_mpi_components(learners: Learners, messages: MPIMessages | GlooMessages) -> list[str]:
     """Return which parts of Open MPI serve windows and messages. The list is empty for any other library."""
     components = []
-    if isinstance(messages, OneSidedMessages) and messages.component:
+    if isinstance(messages, OneSidedTransport) and messages.component:
         components.append(f"osc {messages.component}")
     if learners.group.name.startswith("Open MPI") and openmpi.selected_pml():
         components.append(f"pml {openmpi.selected_pml()}")

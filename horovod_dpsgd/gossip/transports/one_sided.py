@@ -10,7 +10,6 @@ packets would cost more than they save. It goes straight into the partner's only
 Weights are put rather than fetched, because with Open MPI 5.0.11 a Get sends three bytes over TCP for every byte.
 """
 
-import functools
 import logging
 import math
 import os
@@ -31,8 +30,10 @@ from horovod_dpsgd.gossip.transports.packets import Packets, largest_payload
 from horovod_dpsgd.gossip.transports.put_window import PutWindow
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system.once import Once
 
 log = logging.getLogger(__name__)
+_warn_once = Once(log.warning)
 
 VARIABLE = "DPSGD_TRANSPORT"  # in the environment of rank 0
 ONE_SIDED = "one-sided"
@@ -52,7 +53,7 @@ TOLERATED_SLOWDOWN = 1.25  # of Put against messages
 TIMING_NOISE = 2e-3  # seconds: waiting learners sleep for up to half of that
 
 
-class OneSidedMessages(MPIMessages):
+class OneSidedTransport(MPIMessages):
     """Swaps weights with other learners by MPI_Put. Create it with `connect`. Closing it is collective.
 
     Args:
@@ -208,7 +209,7 @@ def choosing(transport: str) -> Iterator[None]:
         os.environ[VARIABLE] = before or ""
 
 
-def connect(learners: Learners, like: Tensor, count: int, is_pinned: bool = False) -> OneSidedMessages | None:
+def connect(learners: Learners, like: Tensor, count: int, is_pinned: bool = False) -> OneSidedTransport | None:
     """Return one-sided messages, or None on all learners if they are to use two-sided ones. Collective.
 
     Args:
@@ -225,7 +226,7 @@ def connect(learners: Learners, like: Tensor, count: int, is_pinned: bool = Fals
     try:
         if any(have_several_networks) and not have_chosen[0]:
             _compare_with_messages(learners, min(max(sizes), TRIAL_BYTES))
-        return OneSidedMessages(learners, like, count, max(sizes), is_pinned)
+        return OneSidedTransport(learners, like, count, max(sizes), is_pinned)
     except NoWindow as reason:
         if learners.rank == 0:
             _warn_once(f"weights are sent as messages, because {reason}")
@@ -235,7 +236,7 @@ def connect(learners: Learners, like: Tensor, count: int, is_pinned: bool = Fals
 def _compare_with_messages(learners: Learners, nbytes: int) -> None:
     """Time both transports. Raises NoWindow, on all learners, if Put is too slow."""
     message = torch.zeros(nbytes, dtype=torch.uint8, device="cpu")
-    puts = OneSidedMessages(learners, message, 1, nbytes)
+    puts = OneSidedTransport(learners, message, 1, nbytes)
     if puts.component == "ucx":  # which chooses and combines networks by itself
         puts.close()
         return
@@ -273,6 +274,3 @@ def trial_partners(learners: Learners) -> list[int]:
     if learners.local_rank == 0 and other_node < learners.nodes:
         return [learners.node_of.index(other_node)]
     return []
-
-
-_warn_once = functools.cache(log.warning)

@@ -89,7 +89,7 @@ class PartnerExchange(Exchange):
         if self._gpu:
             blocks = self._gpu_blocks[is_in_place]
             self._partner_weights = {}  # as in `_terms`
-            if not self.ahead:
+            if not self.publishes_early:
                 self._gpu.leave_out_non_finite(self._own, list(others.values()))
         for block in blocks.now():
             for k in sorted(others):

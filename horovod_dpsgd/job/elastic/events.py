@@ -7,6 +7,7 @@ import time
 from typing import Any
 
 from horovod_dpsgd.job.elastic.peer import Status
+from horovod_dpsgd.system.once import Once
 
 log = logging.getLogger(__name__)
 
@@ -18,7 +19,7 @@ class EventLog:
         path = os.environ.get("DPSGD_EVENTS")
         self.job = job
         self._path = path and os.path.abspath(path)
-        self._has_warned = False
+        self._warn_once = Once(log.warning)
 
     def write(self, event: str, status: Status, **details: Any) -> None:
         """Append an event. A file that cannot be written does not stop training.
@@ -33,6 +34,4 @@ class EventLog:
             with open(self._path, "ab", buffering=0) as file:  # opened each time, so that it can be rotated
                 file.write(json.dumps(line | {"step": status.step} | details).encode() + b"\n")
         except OSError as error:
-            if not self._has_warned:
-                log.warning("events cannot be written to %s: %s", self._path, error.strerror)
-            self._has_warned = True
+            self._warn_once("events cannot be written to %s: %s", self._path, error.strerror)

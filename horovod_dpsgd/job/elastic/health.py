@@ -31,6 +31,7 @@ from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, WeightState
 from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.pytorch.tensors import is_wrapper
+from horovod_dpsgd.system.once import Once
 
 log = logging.getLogger(__name__)
 
@@ -102,7 +103,7 @@ class Health:
         self._network = network
         self._weights = self._buffers = Survey(math.inf)
         self.outdated_since = 0
-        self._has_warned = False
+        self._warn_once = Once(log.warning)
         # of the last check, whose result other learners may ask for
         self._checked_at = [-1, 0]
         self._largest = 0.0
@@ -146,15 +147,13 @@ class Health:
         if is_finite and now.largest <= JUMP * usual:
             self._weights = now._replace(largest=min(now.largest, 2 * usual))  # or an explosion could pass step by step
             return status.has_good_weights
-        if not self._has_warned:
-            self._has_warned = True
-            log.warning(
-                "learner %d, step %d: its weights %s. It is left out of averages, and takes over the state of a "
-                "healthy learner if there is one",
-                status.place,
-                status.step,
-                f"have jumped to {now.largest:.2g}" if is_finite else "are not finite",
-            )
+        self._warn_once(
+            "learner %d, step %d: its weights %s. It is left out of averages, and takes over the state of a "
+            "healthy learner if there is one",
+            status.place,
+            status.step,
+            f"have jumped to {now.largest:.2g}" if is_finite else "are not finite",
+        )
         self._change_to(WeightState.DIVERGED)
         return False
 

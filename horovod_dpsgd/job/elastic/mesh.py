@@ -36,6 +36,7 @@ from horovod_dpsgd.job.elastic.options import Address, Options, is_own, own_addr
 from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage, Status
 from horovod_dpsgd.job.elastic.timeouts import HANDSHAKE_TIMEOUT, RETRY
 from horovod_dpsgd.system import tcp
+from horovod_dpsgd.system.once import Once
 
 log = logging.getLogger(__name__)
 
@@ -75,7 +76,7 @@ class Discovery(ABC):
         self._calls = asyncio.Semaphore(MAX_CALLS)
         self._urgent_calls = asyncio.Semaphore(1 if options.places > EAGER_PLACES else EAGER_PLACES)
         self._unauthenticated: list[Link] = []
-        self._warned: set[object] = set()
+        self._log_once = Once(log.warning, MAX_WARNINGS)
         self._listeners: list[asyncio.Task[None]] = []
         self._listen_at(options.listen)
 
@@ -100,9 +101,7 @@ class Discovery(ABC):
         """Return what `horovod-dpsgd status` shows."""
 
     def _warn_once(self, subject: object, message: str) -> None:
-        if subject not in self._warned and len(self._warned) < MAX_WARNINGS:
-            self._warned.add(subject)
-            log.warning("the learner at %s: %s", self.address, message)
+        self._log_once("the learner at %s: %s", self.address, message, subject=subject)
 
     # Accepting connections
 

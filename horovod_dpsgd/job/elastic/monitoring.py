@@ -8,6 +8,7 @@ from typing import Any
 
 from horovod_dpsgd.job.elastic.options import Address
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
+from horovod_dpsgd.system.once import Once
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +28,7 @@ class TrainingMonitor:
 
     def __init__(self) -> None:
         self.local_steps = 1
-        self._has_warned = False
+        self._warn_once = Once(log.warning)
         self._seen: deque[tuple[float, int, int]] = deque(maxlen=20)  # the time, step and batches at the latest changes
         self._averaged_at: float | None = None
         self._lonely_since: tuple[float, int] | None = None  # the time and the batches
@@ -49,9 +50,8 @@ class TrainingMonitor:
             seen.append((now, step, batches))
         since, first = self._lonely_since = (seen and has_partners and self._lonely_since) or (now, batches)
         is_long = now - since > LONELY_SECONDS and batches - first > LONELY_BATCHES * self.local_steps
-        if is_long and not self._has_warned:
-            self._has_warned = True
-            log.warning(
+        if is_long:
+            self._warn_once(
                 "learner %d has not averaged for %.0f s and %d batches, although other learners train. If its links "
                 'are slow, pass compression="auto". `horovod-dpsgd status` shows all learners',
                 status.place,

@@ -15,6 +15,7 @@ from horovod_dpsgd.script.elastic.joining import WHOLE
 from horovod_dpsgd.script.elastic.run import ElasticRun, Repair
 from horovod_dpsgd.script.elastic.schedules import SchedulerCorrection, schedulers_among
 from horovod_dpsgd.script.step.participant import Participant
+from horovod_dpsgd.system.once import Once
 
 log = logging.getLogger(__name__)
 
@@ -174,7 +175,7 @@ class BatchShareCheck:
 
     def __init__(self, membership: Membership) -> None:
         self._membership = membership
-        self._warned = set[int]()
+        self._warn_once = Once(log.warning)
         self._watched: tuple[dict[int, Peer], int] | None = None  # the other learners, and the origin of the counts
 
     def check(self) -> None:
@@ -190,10 +191,9 @@ class BatchShareCheck:
         is_early = time.monotonic() < self._since + WATCHED_SECONDS
         if is_early or total < WATCHED_STEPS * len(batches) or not membership.should_log:
             return
-        for place in batches.keys() - self._warned:
+        for place in batches:
             if batches[place] < MIN_SHARE * total / len(batches):
-                self._warned.add(place)
-                log.warning(
+                self._warn_once(
                     "learner %d has trained on %.0f %% of the batches instead of %.0f %%. If it has its own part of "
                     "the data, the model hardly learns that part. Let every learner draw from all data (with a "
                     "DistributedSampler, shuffle and call set_epoch), or do not pass asynchronous=True",
@@ -201,4 +201,5 @@ class BatchShareCheck:
                     100 * batches[place] / total,
                     100 / len(batches),
                     extra={"event": "few batches"},
+                    subject=place,
                 )

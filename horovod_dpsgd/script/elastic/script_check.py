@@ -12,6 +12,7 @@ from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.registered import tensors_in
 from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.system.once import Once
 
 FIRST_STEPS = 5  # after which a training loop has shown its habits
 
@@ -42,7 +43,7 @@ class ElasticScriptCheck(StepObserver):
         self._participant = participant
         self._registered = registered
         self._learners = participant.replica.counterparts
-        self._warned: set[str] = set()
+        self.warn = Once(self._warn_on_one_rank)
         self._follows_job = False
         self._role_reads = RoleReads()
         self._inputs: list[int] = []  # a checksum for each forward pass of the first steps
@@ -100,8 +101,7 @@ class ElasticScriptCheck(StepObserver):
             if other != sender:
                 partners.warn_about_batches(other, sender, "inputs")
 
-    def warn(self, message: str, *arguments: object) -> None:
+    def _warn_on_one_rank(self, message: str, *arguments: object) -> None:
         is_speaker = self._participant.replica.rank == 0 and self._learners.rank == self._learners.training()[0]
-        if is_speaker and message not in self._warned:
+        if is_speaker:
             log.warning(message, *arguments)
-        self._warned.add(message)

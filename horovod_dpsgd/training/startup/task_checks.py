@@ -1,10 +1,10 @@
 """Check a task for mistakes that would otherwise end in a traceback, or in a wrong model."""
 
 from collections.abc import Sequence
-from functools import cache
 from itertools import zip_longest
 
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.once import Once
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.task import Task
@@ -35,14 +35,14 @@ def check_classes(trained: Sequence[str], task: Task) -> None:
         warn_once(f"classes were renamed ({listed}): make sure that each has kept its place in their order")
 
 
-@cache
+@Once
 def warn_once(line: str) -> None:
     """Print a warning once on each host."""
     if environment_local_rank() == 0:
         say(f"warning: {line}")
 
 
-@cache
+@Once
 def say_once(line: str) -> None:
     """Print a remark once on each host."""
     if environment_local_rank() == 0:

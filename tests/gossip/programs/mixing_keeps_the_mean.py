@@ -83,19 +83,19 @@ EXCHANGES = {
     "chosen": (gossip.create, 1e-12, ALL),
     "by nodes": (gossip.NodeExchange, 1e-12, ("complete",)),
     "summed": (gossip.AllReduceExchange, 1e-12, ("complete",)),
-    "ahead": (partial(gossip.create, ahead=True), 1e-12, ALL),
+    "ahead": (partial(gossip.create, publishes_early=True), 1e-12, ALL),
     "by partners": (gossip.HostMemoryExchange, 1e-12, SUMS),
     "without memory": (without_memory, 1e-12, ("ring", "hierarchical")),
     "copied late": (late, 1e-12, ALL),
     "copied late, by nodes": (late_by_nodes, 1e-12, ("hierarchical",)),
-    "compressed": (partial(gossip.HostMemoryExchange, compressed=True), 6 * 2 * BFLOAT16 * 4, ALL),  # steps, sides, |w|
+    "compressed": (partial(gossip.HostMemoryExchange, codec=True), 6 * 2 * BFLOAT16 * 4, ALL),  # steps, sides, |w|
 }
 
 
 def check_a_mask(learners: Learners) -> None:
     """-inf stays -inf, and the weights next to it are mixed."""
     makers = {kind: EXCHANGES[kind][0] for kind in ("chosen", "summed", "compressed")}
-    for kind, make in (makers | {"compressed mean": partial(gossip.create, compressed=True)}).items():
+    for kind, make in (makers | {"compressed mean": partial(gossip.create, codec=True)}).items():
         mask = torch.nn.ParameterList([torch.tensor([-torch.inf, learners.rank], device=problems.DEVICE)])
         exchange = make(learners, FlatParameters(mask), topology.create("complete", learners.size))
         exchange.mix()
@@ -109,7 +109,7 @@ def check_the_compressed_mean(learners: Learners) -> None:
         start = torch.linspace(1, 2, 101, device=problems.DEVICE) + distance * learners.rank
         weights = torch.nn.ParameterList([start.clone()])
         graph = topology.create("complete", learners.size)
-        exchange = gossip.create(learners, FlatParameters(weights), graph, compressed=True)
+        exchange = gossip.create(learners, FlatParameters(weights), graph, codec=True)
         for _ in range(3):
             exchange.mix()
         exchange.close()
@@ -141,7 +141,7 @@ def check_16_bit_sums(learners: Learners) -> None:
     """Learners that differ in the last places keep their sum, and come together. A mask and a power of two stay."""
     makers = dict.fromkeys(ALL, gossip.create)
     makers["complete, summed"] = gossip.AllReduceExchange
-    makers["complete, rounded"] = partial(gossip.create, compressed=True)
+    makers["complete, rounded"] = partial(gossip.create, codec=True)
     for (name, make), dtypes in itertools.product(makers.items(), NARROW):
         if "rounded" in name and set(dtypes) != {torch.bfloat16}:
             continue
