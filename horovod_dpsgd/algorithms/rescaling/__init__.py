@@ -12,6 +12,16 @@ learners share, and `rows` corrects what has a gradient only in some steps.
 
 A learner's second moment also rests on 1/n of the samples, which harms rare tokens and classes. `second_moment` makes
 up for that. The longer steps let learners drift further apart, which `slow_momentum` reduces.
+
+Limits:
+
+* One factor per tensor is an approximation. For four learners, the tests require the progress of the mean weights to be
+  within 15 % of DDP's. Muon tends to fall short in networks with hidden layers. If gradients have little noise, CAME
+  falls short too, and SOAP moves further. Lion, Muon and LAMB normalize the momentum, so their factors are smaller.
+* If a learner's batches are correlated, or its data differ from the others', the factors are too small.
+* Partners' sketches are paired by each learner's own count of batches, and are not sent with `mixing_delay`.
+* Partners share their second moments only from step 200 on. An earlier start kept models on their first plateau.
+* If only a few rows of an embedding are trained, they get their factor after 35 steps.
 """
 
 from horovod_dpsgd.algorithms.rescaling.rescaler import Rescaler

@@ -7,6 +7,8 @@ packets would cost more than they save. It goes straight into the partner's only
     2. Put the weights there, and Flush
     3. swap empty packets: the weights have arrived
 
+That takes two round trips. TCP can add more to messages of any size.
+
 Weights are put rather than fetched, because with Open MPI 5.0.11 a Get sends three bytes over TCP for every byte.
 """
 

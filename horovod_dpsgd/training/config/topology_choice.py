@@ -3,6 +3,7 @@
 A stored recipe has the chosen values, and beside them the user's request: `auto_topology`, and in `auto_keys` the other
 keys that were left to the run. `auto_choice` is a copy of the chosen values, so a value that differs from it is the
 user's edit. `auto_hosts` is empty until the choice is complete, which may take a measurement (see `link_choice`).
+Hosts count as other ones if their names or their numbers of ranks differ.
 """
 
 import math
