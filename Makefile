@@ -29,7 +29,10 @@ QUICK = simulation algorithms gossip job script pytorch training diagnostics sys
 # The tests that need no extra of setup.cfg
 LIBRARY = script job gossip algorithms pytorch elastic platforms/test_ddp.py platforms/test_torchrun.py \
     test_parameters.py test_topology.py project/test_library.py headroom/test_trial.py
-LIBRARY_TESTS = $(addprefix tests/,$(LIBRARY))
+# Those of them that depend most on PyTorch's internals
+INTERNALS = pytorch script platforms/test_ddp.py
+TORCH_TESTS = LIBRARY
+LIBRARY_TESTS = $(addprefix tests/,$($(TORCH_TESTS)))
 
 # An environment for the site and the release. It is small, because neither needs PyTorch.
 TOOLS ?= .venv-tools
@@ -112,10 +115,12 @@ test-torch:
 	$(IN_VENV) pip install -q --no-compile 'torch$(if $(TORCH),==$(TORCH))'
 	$(IN_VENV) pip freeze | grep '^torch==' > .venv-torch/kept.txt
 	$(IN_VENV) pip install -q -c .venv-torch/kept.txt '.[openmpi]' pytest pytest-xdist hypothesis psutil safetensors setuptools wheel
+	$(IN_VENV) python -c 'import torch._dynamo'  # or each worker would compile the same modules
 	$(PYTEST) $(LIBRARY_TESTS) -k 'not training_programs'
 
+# The test takes three steps, so an optimized build would not pay
 test-nccl: env
-	$(PYTHON) tools/bootstrap.py --nccl-into build/horovod-nccl
+	HOROVOD_BUILD_CXX_FLAGS='-O0 -g0' $(PYTHON) tools/bootstrap.py --nccl-into build/horovod-nccl
 	$(IN_VENV) python -m pytest tests/platforms/horovod_with_nccl.py
 
 soak: MORE = --for-tests

@@ -222,6 +222,12 @@ def loaded_python():
     return python_with_pytorch()
 
 
+def one_afresh(rank: int, loaded_python: str) -> list[str]:
+    """Replaces `python`. One rank is the launcher's own child, as a user's is. The others are forks, to save time."""
+    is_chosen = f'[ "${{OMPI_COMM_WORLD_RANK:-${{PMI_RANK:-$RANK}}}}" = {rank} ]'
+    return ["sh", "-c", f'{is_chosen} && exec {sys.executable} "$@"; exec {loaded_python} "$@"', "sh"]
+
+
 @pytest.fixture
 def mpirun(loaded_python: str) -> Job:
     """mpirun(n, script, *arguments, status=0): runs `python script arguments` as n learners.
@@ -245,7 +251,7 @@ def mpirun(loaded_python: str) -> Job:
 
 @pytest.fixture
 def torchrun(loaded_python: str) -> Job:
-    """torchrun(n, script, *arguments): the same as `mpirun`, with PyTorch's launcher."""
+    """torchrun(n, script, *arguments): the same as `mpirun`, with PyTorch's launcher. `afresh` is for rank 0."""
 
     def job(
         n: int, script: Path | str, *arguments: object,
@@ -253,8 +259,8 @@ def torchrun(loaded_python: str) -> Job:
     ):  # fmt: skip
         words = ["-m", "torch.distributed.run", "--standalone", "--no-python", "--nproc-per-node", str(n)]
         words += ["--max-restarts", str(restarts)]
-        python = sys.executable if afresh else loaded_python
-        return run([loaded_python, *words, python, *map(str, (script, *arguments))], timeout, status, **kwargs)
+        python = one_afresh(0, loaded_python) if afresh else [loaded_python]
+        return run([loaded_python, *words, *python, *map(str, (script, *arguments))], timeout, status, **kwargs)
 
     return job
 

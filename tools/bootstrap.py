@@ -92,6 +92,8 @@ def main() -> int:
         set_up_horovod(mpi, args.horovod)  # the library also works without it
         if args.for_tests and mpi != "mpich":
             run_step("mpich", f"{MPI_WHEELS['mpich']} {MPI4PY}", install_mpich_beside)
+        if args.for_tests:
+            run_step("bytecode", (STAMPS / "packages").read_text(), compile_for_tests)
     except Failed as failure:
         print(f"set-up failed: {failure}", file=sys.stderr)
         return 1
@@ -376,6 +378,11 @@ def install_mpich_beside() -> None:
     (site,) = MPICH.glob("lib/python3*/site-packages")
     (site / "venv.pth").write_text(f"{VENV / site.relative_to(MPICH)}\n")
     pip("install", "--no-deps", MPI_WHEELS["mpich"], MPI4PY, log="mpich", python=MPICH / "bin/python")
+
+
+def compile_for_tests() -> None:
+    """uv writes no bytecode, so all workers and servers of the tests would compile the same modules at once."""
+    run([PYTHON, "-c", "import lightning, peft, timm, transformers.trainer"], "bytecode")
 
 
 # --- versions used by the steps -----------------------------------------------------------------------------------

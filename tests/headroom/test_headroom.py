@@ -574,7 +574,8 @@ def test_commands_are_printed_and_nothing_is_written(tmp_path):
         (["--launcher", "", TRAIN, "--", "--recipe", "nothing"], "recipe 'nothing' cannot be read"),
     ],
 )
-def test_what_is_wrong_is_said(words, complaint, headroom, capsys):
+def test_what_is_wrong_is_said(words, complaint, headroom, capsys, loaded_python, monkeypatch):
+    monkeypatch.setattr("sys.executable", loaded_python)
     with pytest.raises(SystemExit) as ended:
         headroom("--launcher", "", *words)
     assert ended.value.code == 2

@@ -1,10 +1,9 @@
 """A learner that fails ends the whole job, with an error that names it. A script that closes nothing ends well."""
 
 import re
-import sys
 
 import pytest
-from conftest import HUNG, find_program, run
+from conftest import HUNG, find_program, one_afresh, run
 
 from benchmarks.measurements.harness import mpi
 
@@ -13,8 +12,7 @@ pytestmark = pytest.mark.mpi
 
 def test_an_exception_on_one_learner_ends_the_job(loaded_python):
     """The learner that fails is a child of the launcher. The others only wait, so they may be forks."""
-    python = f'[ "${{OMPI_COMM_WORLD_RANK:-$PMI_RANK}}" = 1 ] && exec {sys.executable} "$@"; exec {loaded_python} "$@"'
-    learner = ["sh", "-c", python, "sh", str(find_program("failing_learner.py")), "exception", "300", "complete"]
+    learner = [*one_afresh(1, loaded_python), str(find_program("failing_learner.py")), "exception", "300", "complete"]
     done = run([*mpi.mpirun(3), *learner], HUNG, None)
     assert done.returncode != 0
     assert "rank 1 ends the job: ArithmeticError: this learner is meant to fail" in done.stderr

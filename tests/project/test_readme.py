@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 import torch
-from conftest import HUNG, REPOSITORY, environment, find_program
+from conftest import HUNG, REPOSITORY, environment, find_program, run
 
 BEFORE_THE_DIFF = """
 import os, sys, torch
@@ -23,16 +23,27 @@ model = torch.nn.Linear(1, 1)
 """
 
 
+def after_the_diff():
+    (diff,) = re.findall(r"```diff\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)
+    changed = "\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-"))
+    return BEFORE_THE_DIFF + changed
+
+
 @pytest.mark.mpi
 @pytest.mark.parametrize(("ranks_per_learner", "do_ranks_differ"), [('"host"', False), ("1", True)])
 def test_the_diff_saves_the_mean_of_the_learners(torchrun, tmp_path, ranks_per_learner, do_ranks_differ):
-    (diff,) = re.findall(r"```diff\n(.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)
-    changed = "\n".join(line[1:] for line in diff.splitlines() if not line.startswith("-"))
-    (tmp_path / "train.py").write_text(BEFORE_THE_DIFF + changed.replace('"host"', ranks_per_learner))
+    (tmp_path / "train.py").write_text(after_the_diff().replace('"host"', ranks_per_learner))
     torchrun(2, tmp_path / "train.py", tmp_path)
     first, second, saved = (torch.load(tmp_path / f"{name}.pt")["weight"] for name in ("rank-0", "rank-1", "model"))
     assert bool(first != second) == do_ranks_differ
     torch.testing.assert_close(saved, (first + second) / 2)
+
+
+@pytest.mark.mpi
+def test_elastic_learners_of_one_rank_take_the_options_of_the_diff(loaded_python, tmp_path):
+    (tmp_path / "train.py").write_text(after_the_diff())
+    run([loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "train.py", "."], HUNG, 0, cwd=tmp_path)
+    torch.testing.assert_close(torch.load(tmp_path / "model.pt"), torch.load(tmp_path / "rank-0.pt"))
 
 
 @pytest.mark.mpi

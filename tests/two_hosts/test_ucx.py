@@ -1,11 +1,10 @@
 """Jobs whose windows Open MPI gives to UCX, as it does with a Mellanox card. Here UCX is told to accept TCP."""
 
 import json
-import sys
 from pathlib import Path
 
 import pytest
-from conftest import HUNG, REPOSITORY, mpi_library, run, slow
+from conftest import HUNG, REPOSITORY, mpi_library, one_afresh, run, slow
 from support.hosts import mpirun_hosts
 
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
@@ -57,9 +56,9 @@ def jobs(pml, networks):
 
 
 @jobs("ob1", TWO_NETWORKS)
-def test_optimizers_come_and_go_without_growth(tmp_path, pml, networks):
-    """The learners are no forks, so that they end as a user's do."""
-    output = under_ucx(pml, networks, sys.executable, HERE / "optimizers_come_and_go.py", tmp_path)
+def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, networks):
+    """One learner is no fork, so that it ends as a user's does."""
+    output = under_ucx(pml, networks, *one_afresh(0, loaded_python), HERE / "optimizers_come_and_go.py", tmp_path)
     assert output.count("has not grown") == 4
 
 

@@ -5,6 +5,7 @@ resumed script must end like an uninterrupted one.
 """
 
 import copy
+import json
 import os
 import sys
 from contextlib import nullcontext
@@ -15,10 +16,12 @@ from unittest import mock
 import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_map_only
 from torch.utils.data import DataLoader
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms import learner_gradients
+from horovod_dpsgd.integrations import token_weights
 from horovod_dpsgd.system.processes import environment_rank
 
 KIND, HOSTS = sys.argv[1], int(sys.argv[2])
@@ -178,6 +181,19 @@ def trainer(options, folder, resumes, **arguments):
     return model.state_dict()
 
 
+def as_of_0_10_0(checkpoint):
+    """In that release each rank counted its own tokens, so that the ranks of a learner drifted apart."""
+    tokens = checkpoint / token_weights.FILE.format(rank=RANK)
+    counts = json.loads(tokens.read_text())
+    del counts["is_of_learner"]
+    tokens.write_text(json.dumps(counts))
+    if RANK % 2:
+        file = checkpoint / f"learner_{RANK}.pt"
+        drifted = tree_map_only(torch.Tensor, lambda t: t * 1.01 if t.shape == (32, 8) else t, torch.load(file))
+        torch.save(drifted, file)
+    dpsgd.init().barrier()
+
+
 def lightning(options, folder, resumes):
     from lightning.pytorch import LightningModule, Trainer
     from lightning.pytorch.callbacks import ModelCheckpoint
@@ -235,5 +251,8 @@ for number, script in enumerate(SCRIPTS[KIND]):
     else:
         expected = outcome(script, OPTIONS, Path(f"converted-{number}"), resumes=True)
     torch.testing.assert_close(converted, expected, rtol=1e-5, atol=1e-6, msg=f"{script}: {{}}".format)
+if (KIND, HOSTS) == ("trainer", 2):
+    as_of_0_10_0(Path(f"converted-0/checkpoint-{SAVED}"))
+    outcome(trainer, OPTIONS, Path("converted-0"), resumes=True)  # which checks in each step that the ranks agree
 dpsgd.init().barrier()
 print("all agree")
