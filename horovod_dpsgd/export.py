@@ -84,7 +84,7 @@ def _find_base(saved: SavedModel, output: Path) -> dict[str, base_files.Part]:
     of_adapter = model_folder.adapter_config(saved.run).get("base_model_name_or_path")  # the user may have moved it
     sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
     folder = output.parent if output.match("model*.safetensors") else output
-    if folder.resolve() in sources:
+    if folder.resolve() in sources and portable_files.has_weights(folder):
         raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
     return base
 

@@ -9,8 +9,8 @@ its root provides. An optional import counts, but not one for which the same sta
     except ImportError:
         from blocks import Block
 
-If a name stands for one module beside the file and for another in the root, a file that sets up `sys.path` by itself
-stays a script.
+If a name stands for one module beside the file and for another in the root, a file stays a script if it can run as
+one: if it or such a module sets up `sys.path`, or if only functions import from the package.
 """
 
 import ast
@@ -27,6 +27,7 @@ class Import(NamedTuple):
 
     name: str
     is_optional: bool
+    is_in_function: bool = False
 
     @property
     def top(self) -> str:
@@ -56,19 +57,20 @@ def choose(file: Path, stored: Way | None = None) -> Choice:
     if stored:
         return Choice([plain, project] if stored is Way.PLAIN_SCRIPT else [project, plain], [])
 
-    imports = list(_imports_with_neighbors(file, set()))
+    visited: set[Path] = set()
+    imports = list(_imports_with_neighbors(file, visited))
     missed = [each for each in imports if project.locate(each.name) and not plain.locate(each.name)]
     ambiguous = [each for each in imports if plain.locate(each.name) not in (None, project.locate(each.name))]
-    sets_path = b"sys.path" in file.read_bytes()
+    sets_path = any(b"sys.path" in each.read_bytes() for each in visited)
     is_relative = any(not each.top for each in imports)
-    names_package = any(each.top == project.module.partition(".")[0] for each in imports)
+    of_package = missed + [each for each in imports if each.top == project.module.partition(".")[0]]
 
     if not project.module or is_relative:
         is_plain = False
-    elif ambiguous and sets_path:
+    elif ambiguous and (sets_path or all(each.is_in_function for each in of_package)):
         is_plain = True
     else:
-        is_plain = not (missed or names_package)
+        is_plain = not of_package
 
     differences = [_difference(each.name, project, plain) for each in missed if each.is_optional]
     differences += [_difference(each.name, project, plain) for each in ambiguous]
@@ -105,6 +107,8 @@ def _imports(node: ast.AST, is_optional: bool) -> list[Import]:
         children = list(node.orelse)
     is_branching = isinstance(node, ast.Try | ast.If | ast.With)
     found = [each for child in children for each in _imports(child, is_optional or is_branching)]
+    if isinstance(node, ast.FunctionDef):
+        return [each._replace(is_in_function=True) for each in found]
     if not is_branching:
         return found
     endings = tuple(f".{each.name}" for each in found if each.top)

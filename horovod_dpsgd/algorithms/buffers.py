@@ -41,13 +41,20 @@ class BufferBroadcast:
         self._around = around
         self._is_due = True
 
-    def before_forward(self, *_inputs: object) -> None:
+    def before_forward(self) -> None:
         """Broadcast, unless the last pass was inside `no_sync()`. One rank alone may evaluate."""
         if not (self.module.training and torch.is_grad_enabled()) or devices.is_capturing():
             return
         if self._is_due and self._gradients.synchronize(Phase.BUFFERS).phase == Phase.BUFFERS:
             self.broadcast()
         self._is_due = getattr(self._around, "would_synchronize", True) and not self._gradients.is_paused
+
+    def after_backward(self) -> None:
+        """Broadcast for the next pass, instead of `before_forward`. One rank alone may call a module without DDP."""
+        if not self.module.training or self._gradients.is_paused or devices.is_capturing():
+            return
+        if self._gradients.synchronize(Phase.BUFFERS).phase == Phase.BUFFERS:
+            self.broadcast()
 
     def broadcast(self) -> None:
         """Collective among the learner's ranks. A buffer that has another shape on some rank is left out."""

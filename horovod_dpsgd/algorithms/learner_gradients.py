@@ -103,6 +103,7 @@ class LearnerGradients:
         self._overlapped: OverlappedMean | None = None
         self.passes_per_step: dict[Optimizer, int] = {}
         self._passes = Counter[Optimizer]()  # since its last step
+        self._counts_passes = False  # it cannot if all gradients come from nested passes
         self._pass = -1
         self._loss = 0.0
         if self.group is not self.group.on_host:  # NCCL warns of a communicator that is left open
@@ -116,6 +117,7 @@ class LearnerGradients:
         del self._models[optimizer]
         self.passes_per_step.pop(optimizer, None)
         del self._passes[optimizer]
+        self._counts_passes = False
         self._overlapped = None
         for p in self._hooks.keys() - set(self._parameters()):
             self._hooks.pop(p).remove()
@@ -234,7 +236,8 @@ class LearnerGradients:
         if max(self.passes_per_step.values(), default=1) == 1:
             return True
         if backward.is_nested():  # as under reentrant activation checkpointing: it is a part of the outer pass
-            return False
+            return not self._counts_passes
+        self._counts_passes = True
         reached = [each for each in self._models if not fresh.isdisjoint(map(id, parameters_of(each)))]
         self._passes.update(reached)
         return any(self._passes[each] >= self.passes_per_step.get(each, 1) for each in reached)

@@ -5,6 +5,7 @@ on other trainable parameters being left alone. Such a parameter is *unclaimed* 
 It is *rank-local* unless it is a moving average, which differs between ranks only because DPSGD's weights do.
 """
 
+import gc
 from collections.abc import Iterable
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet
@@ -13,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.pytorch import hooks
+from horovod_dpsgd.pytorch import ddp, hooks
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
@@ -32,6 +33,7 @@ class _Unclaimed:
 
 _optimizers = WeakSet[torch.optim.Optimizer]()
 _of_model = WeakKeyDictionary[nn.Module, dict[int, _Unclaimed]]()
+began_unequal = WeakSet[nn.Module]()  # models whose shared weights the script had not broadcast itself
 
 
 def register(optimizer: torch.optim.Optimizer, model: nn.Module, left_alone: Iterable[Tensor]) -> None:
@@ -72,6 +74,20 @@ def find(model: nn.Module, ranks: Learners, has_trained: bool) -> set[int]:
         local |= {id(p) for p in named.values() if not any(_is_near(p, other) for other in others)}
     names = set().union(*ranks.gather({name for name, p in named.items() if id(p) in local}))
     return {id(p) for name, p in named.items() if name in names}
+
+
+def untrained(model: nn.Module, ranks: Learners) -> dict[str, Tensor]:
+    """Return the unclaimed parameters that no optimizer holds, such as a backbone below a trained head. Collective."""
+    ids = unclaimed(model)
+    if not ids:
+        return {}
+    # Nothing leads from a parameter to its optimizer. `isinstance` would wake lazy objects
+    optimizers = [each for each in gc.get_objects() if torch.optim.Optimizer in type(each).__mro__]
+    ids -= {id(p) for each in optimizers for group in vars(each).get("param_groups", ()) for p in group["params"]}
+    ids -= ddp.ignored(model)
+    named = {name: p for name, p in model.named_parameters() if id(p) in ids}
+    common = set.intersection(*ranks.gather({(name, p.shape) for name, p in named.items()}))
+    return {name: p for name, p in named.items() if (name, p.shape) in common}
 
 
 @torch.no_grad()

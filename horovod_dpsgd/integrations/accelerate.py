@@ -120,6 +120,13 @@ class DecentralizedAccelerator(Accelerator):
         """
         return self.mean.no_sync()
 
+    def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
+        """As in `Accelerator`, with `loss` and `**kwargs`. Then a learner's first rank broadcasts its buffers."""
+        super().backward(loss, **kwargs)
+        for optimizer in self.mean.optimizers:
+            for buffers in optimizer.participant.usage.buffer_broadcasts:
+                buffers.after_backward()
+
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         """As in `Accelerator`. Trainer adapts the limit to the tokens of each step, by `max_norm_factor`."""
         return super().clip_grad_norm_(parameters, max_norm * self.max_norm_factor, norm_type)

@@ -150,7 +150,7 @@ class DecentralizedStrategy(DDPStrategy):
             if getattr(self.precision_plugin, "scaler", None) is None:
                 scaler.ask_for_every_step(wrapped, False)  # or Lightning refuses to clip, even without scaling
             if not self.mean.optimizers:
-                wrapped.participant.usage.share_buffers(self.lightning_module, adds_hook=False)
+                wrapped.participant.usage.share_buffers(self.lightning_module)
             self.mean.optimizers.append(wrapped)
         self.optimizers = list(self.mean.optimizers)
 

@@ -71,13 +71,6 @@ class Requests:
         self._asked = Asked.NOTHING
         self._previous: dict[signal.Signals, Handler] = {}
         self._saved_at = time.monotonic()
-        os.register_at_fork(after_in_child=self._after_fork)
-
-    def _after_fork(self) -> None:
-        if signal.getsignal(signal.SIGTERM) == self._handle:
-            for number, handler in self._previous.items():
-                signal.signal(number, handler)
-            spare_loader_worker(os.getppid())
 
     @contextmanager
     def listening(self) -> Iterator[None]:
@@ -159,6 +152,13 @@ class DeferredSignals(Requests):
         self.seen: set[signal.Signals] = set()
         self.wants_save = False
         self.handler_exit: SystemExit | None = None
+        os.register_at_fork(after_in_child=self._after_fork)
+
+    def _after_fork(self) -> None:
+        if signal.getsignal(signal.SIGTERM) == self._handle:
+            for number, handler in self._previous.items():
+                signal.signal(number, handler)
+            spare_loader_worker(os.getppid())
 
     def _handle(self, number: int, _frame: FrameType | None) -> None:
         received = signal.Signals(number)
@@ -204,7 +204,10 @@ class DeferredSignals(Requests):
 
 
 def spare_loader_worker(learner: int, _worker_id: int = 0) -> None:
-    """torchrun, Slurm and Ctrl-C also signal a DataLoader's workers, whose death would end the learner unsaved."""
+    """torchrun, Slurm and Ctrl-C also signal a DataLoader's workers, whose death would end the learner unsaved.
+
+    A worker's subprocesses inherit the blocked signals, so the training commands leave a user's own workers alone.
+    """
     signal.pthread_sigmask(signal.SIG_BLOCK, ENDING)
     threading.Thread(target=_receive_in_worker, args=[learner], daemon=True).start()
 

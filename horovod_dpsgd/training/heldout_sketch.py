@@ -11,6 +11,7 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -62,9 +63,14 @@ class Sketch:
     fields: dict[str, Field] = field(default_factory=dict)
 
     def add(self, batch: Any) -> None:
-        for name, values in _numeric_fields(batch, ""):
+        added: dict[str, Field] = {}
+        for name, values in _numeric_fields(batch, ""):  # a list yields each sample by itself
             rows = values.reshape(len(values), -1)
-            self.fields.setdefault(name, Field()).update(Field(Counter(_projections(rows)), {rows.shape[1]}))
+            part = added.setdefault(name, Field())
+            part.counts.update(_projections(rows))
+            part.widths.add(rows.shape[1])
+        for name, part in added.items():
+            self.fields.setdefault(name, Field()).update(part)
 
     @classmethod
     def merged(cls, shards: Sequence[Sketch]) -> Sketch:
@@ -122,6 +128,8 @@ def overlap(shards: Sequence[Sketch]) -> bool:
 
 def _numeric_fields(value: Any, name: str) -> Iterator[tuple[str, Tensor]]:
     """Yield the fields of a batch with their names. Texts are left out, since they may be a host's paths."""
+    if name and isinstance(value, list) and set(map(type, value)) <= {int, float}:
+        value = np.array(value)
     if isinstance(value, np.ndarray) and value.dtype.kind in "biuf":
         value = torch.from_numpy(value.astype(np.float64))
     if isinstance(value, Tensor):
@@ -133,15 +141,18 @@ def _numeric_fields(value: Any, name: str) -> Iterator[tuple[str, Tensor]]:
             yield from _numeric_fields(inner, f"{name}/{key}")
     elif isinstance(value, list) and name:  # of samples
         for sample in value:
-            is_number = type(sample) in (int, float)
-            for inner_name, inner in _numeric_fields(np.array([sample]) if is_number else sample, name):
+            for inner_name, inner in _numeric_fields(sample, name):
                 yield inner_name, inner.reshape(1, -1)
     elif isinstance(value, tuple | list):
         for index, inner in enumerate(value):
             yield from _numeric_fields(inner, f"{name}/{index}")
 
 
+@lru_cache(maxsize=8)
+def _direction(width: int) -> Tensor:
+    return torch.rand(width, generator=generator("sketch", 0), dtype=torch.float64, device="cpu") - 0.5
+
+
 def _projections(rows: Tensor) -> list[float]:
-    direction = torch.rand(rows.shape[1], generator=generator("sketch", 0), dtype=torch.float64, device="cpu") - 0.5
-    values = rows.cpu().double().nan_to_num(0, 0, 0) @ direction
+    values = rows.cpu().double().nan_to_num(0, 0, 0) @ _direction(rows.shape[1])
     return [float(f"{value:.10g}") if math.isfinite(value) else 0.0 for value in values.tolist()]

@@ -109,3 +109,29 @@ def test_a_vision_tower_that_is_left_out_is_named(base, tmp_path, capsys):
     portable_files.rewrite(files, tmp_path, {"model": base_files.Part("model", base, base)}, None)
     assert "vision_config" in capsys.readouterr().err and not (tmp_path / "preprocessor_config.json").exists()
     assert config_in(tmp_path).items() >= whole["text_config"].items()
+
+
+def test_an_adapter_names_the_tokenizer_that_its_base_leaves_to_the_model(base, learners, tmp_path):
+    """As distilgpt2 does."""
+    save_language_model(base, "gpt2", vocab_size=40)
+    vocabulary = {token: index for index, token in enumerate([*"abcdefghĠĊ", "<|endoftext|>"])}
+    transformers.GPT2Tokenizer(vocab=vocabulary, merges=[]).save_pretrained(base)
+    (base / "tokenizer_config.json").write_text("{}")
+    for name in ("chat_template.jinja", "tokenizer.model"):
+        (base / name).unlink(missing_ok=True)
+    task = chat_task(base, model_options={"lora_rank": 2})
+    adapter = exported(train(task.recipe, task, learners, tmp_path / "run"), tmp_path / "adapter")
+    assert transformers.AutoTokenizer.from_pretrained(adapter).eos_token == "<|endoftext|>"
+
+
+def test_the_runs_processor_and_the_users_licence_stay(base, learners, tmp_path):
+    task = chat_task(base)
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    (base / "preprocessor_config.json").write_text('{"size": 224}')
+    (run / "export/preprocessor_config.json").write_text('{"size": 384}')
+    model = exported(run, tmp_path / "model")
+    (model / "LICENSE").write_text("mine")
+    exported(run, model)
+    assert [(model / name).read_text() for name in ("LICENSE", "preprocessor_config.json")] == ["mine", '{"size": 384}']
+    (base / "model.safetensors").unlink()  # as for a run from scratch, which reads only the configuration
+    assert (exported(run, base) / "model.safetensors").exists()

@@ -40,7 +40,7 @@ def read(path):
 
 def heldout_loss_of_export(run, weights, data, config):
     """Exports `weights` with the model's files in `run`, and runs the export's usage.py on the raw held-out data."""
-    _write(weights, {}, run / "model.pt", run, "the resumed run")
+    _write(weights, {}, run / "model.pt", run, "the resumed run", {}, None)
     (run / "data").symlink_to(data)
     with patch.object(sys, "path", list(sys.path)), torch.no_grad():
         forget_exported_network()

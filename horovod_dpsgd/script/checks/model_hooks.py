@@ -43,7 +43,6 @@ class ModelUsage:
         self.may_warn = algorithm.learners.rank == 0 and algorithm.learners.size > 1 and algorithm.topology is not None
         self._handles: list[RemovableHandle] = []
         self.buffer_broadcasts: list[BufferBroadcast] = []
-        self._before_forward: list[tuple[nn.Module, Callable[..., None]]] = [(self._model, self._note_forward)]
         replicated = ddp.found_in(model, algorithm.learners.size)  # it may raise, so before the model gets hooks
         self._add_hooks()
         self._take_ddp(replicated)
@@ -54,11 +53,10 @@ class ModelUsage:
             if isinstance(each, ddp.InSubgroup) and each.broadcast_buffers:  # in an elastic job DDP still does it
                 self.share_buffers(each.module, around=each)
 
-    def share_buffers(self, module: nn.Module, around: ddp.InSubgroup | None = None, adds_hook: bool = True) -> None:
+    def share_buffers(self, module: nn.Module, around: ddp.InSubgroup | None = None) -> None:
         """Broadcast a module's buffers within the learner, as DDP would.
 
-        Args:
-            adds_hook: False if the caller announces each forward pass to `buffer_broadcasts`.
+        Without a DDP `around` it, the caller must announce each pass to `buffer_broadcasts`.
         """
         replica = self._algorithm.replica
         if not isinstance(replica, Replicated):
@@ -69,9 +67,6 @@ class ModelUsage:
         self.buffer_broadcasts.append(buffers)
         if around is not None:
             around.broadcast_within = buffers.before_forward
-        elif adds_hook:
-            self._before_forward.append((module, buffers.before_forward))
-            self._handles.append(hooks.before_forward(module, buffers.before_forward))
 
     @contextmanager
     def averaging(self) -> Iterator[None]:
@@ -104,7 +99,7 @@ class ModelUsage:
 
     def _add_hooks(self) -> None:
         self._handles = [
-            *(hooks.before_forward(module, hook) for module, hook in self._before_forward),
+            hooks.before_forward(self._model, self._note_forward),
             hooks.after_state_dict(self._model, self._note_possible_use, self._note_saving),
         ]
 

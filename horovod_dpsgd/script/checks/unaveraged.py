@@ -42,8 +42,8 @@ class UnaveragedCheck:
         local = rank_local.with_gradients(model)
         if names and local:
             log.warning(
-                "no DecentralizedOptimizer holds %s: each rank keeps its own, which are neither broadcast nor "
-                "averaged. If all ranks should share them, wrap their optimizer too, or freeze them",
+                "no DecentralizedOptimizer holds %s: each rank keeps its own, which are not averaged. "
+                "If all ranks should share them, wrap their optimizer too, or freeze them",
                 listed(names),
             )
         elif names:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import averaging, rank_local
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.base import copy_state, map_state
+from horovod_dpsgd.algorithms.base import broadcast_parameters, copy_state, map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.moving import Followers, fingerprint
 from horovod_dpsgd.formats import FORMAT
@@ -225,13 +225,26 @@ class StateSync:
                 algorithm.trained_alone.load_state_dict(first.progress or {})
             self.positions.load_state_dict(first.progress or {}, algorithm.step if first.step is None else first.step)
         differ = not first.weights_may_differ and any(peer.weights != first.weights for peer in everyone)
+        has_kept = not differ or weights == first.weights
         if differ:
             algorithm.broadcast_weights()
+        is_new = not (first.weights_may_differ or first.loaded)
+        if differ or (is_new and algorithm.model in rank_local.began_unequal):
+            has_kept &= _broadcast_untrained(algorithm)
         if differ or shares_state:
             broadcast_state(algorithm)
         if shares_state or not first.weights_may_differ:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
-        return not differ or weights == first.weights
+        return has_kept
+
+
+def _broadcast_untrained(algorithm: Adaptable) -> bool:
+    """Broadcast the unclaimed parameters that no rank trains, and return whether this rank has kept its values."""
+    untrained = rank_local.untrained(algorithm.model, algorithm.learners)
+    before = checksum(untrained.values())
+    if untrained:
+        broadcast_parameters(untrained, algorithm.learners)
+    return checksum(untrained.values()) == before
 
 
 def _fingerprint(state: dict[str, Any], of: Callable[[Tensor], int] = fingerprint) -> int:

@@ -20,6 +20,7 @@ Keys = dict[str, Any]
 
 TOKENIZER_CONFIG = "tokenizer_config.json"
 PROCESSOR_CONFIG = "processor_config.json"
+PREPROCESSOR_CONFIG = "preprocessor_config.json"
 # Some readers prefer these to model.safetensors
 PREFERRED_WEIGHTS = (
     "*model*.index.json",
@@ -47,6 +48,10 @@ def check_target(files: Path, target: Path) -> None:
             say(f"warning: {path} is no part of this export, and keeps its older weights")
 
 
+def has_weights(folder: Path) -> bool:
+    return bool(_matching(folder, PREFERRED_WEIGHTS + OTHER_WEIGHTS))
+
+
 def rewrite(files: Path, target: Path, base: dict[str, Part], dtype: str | None) -> None:
     """Rewrite `target`, which is a copy of a run's `files`. `dtype` is the type of the weights, if they were cast."""
     if _is_of_transformers(files):
@@ -55,7 +60,7 @@ def rewrite(files: Path, target: Path, base: dict[str, Part], dtype: str | None)
         _set_dtype(config, dtype or own.get("dtype") or own.get("torch_dtype"))
         transformers_layout.write_config(target / MODEL_CONFIG, config)
     elif "model" in base:
-        _copy_beside_config(base["model"], target)
+        _copy_beside_config(files, base["model"], target)
     if (files / TOKENIZER_CONFIG).exists():
         _rewrite_tokenizer(files, target, base.get("tokenizer"))
 
@@ -71,7 +76,7 @@ def _model_config(files: Path, target: Path, base: Part | None) -> Keys:
         return fallback
     original = _read(base.folder / MODEL_CONFIG)
     if original.get("model_type") == own["model_type"]:
-        _copy_beside_config(base, target)
+        _copy_beside_config(files, base, target)
     else:
         others = [key for key, value in original.items() if key.endswith("_config") and value and key != "text_config"]
         say(f"warning: the export is only its base's language model, without {', '.join(others)} and those weights")
@@ -127,12 +132,24 @@ def _set_dtype(config: Keys, dtype: str | None, is_outermost: bool = True) -> No
             _set_dtype(part, dtype, is_outermost=False)
 
 
-def _copy_beside_config(base: Part, target: Path) -> None:
-    if (base.folder / "preprocessor_config.json").exists():  # transformers 5 saves that inside this one
+def _copy_beside_config(files: Path, base: Part, target: Path) -> None:
+    kept = [MODEL_CONFIG, *(path.name for path in _matching(target, ("LICENSE*", "NOTICE*")))]  # the user's own
+    original = _processor_settings(base.folder)
+    if any(original.get(key, value) != value for key, value in _processor_settings(files).items()):
+        kept += [PROCESSOR_CONFIG, PREPROCESSOR_CONFIG]
+    elif (base.folder / PREPROCESSOR_CONFIG).exists():  # transformers 5 saves that inside this one
         (target / PROCESSOR_CONFIG).unlink(missing_ok=True)
     for file in base.files():
-        if file.name != MODEL_CONFIG:
+        if file.name not in kept:
             copy_file(base.folder / file, target / file)
+
+
+def _processor_settings(folder: Path) -> Keys:
+    settings: Keys = {}
+    for path in _matching(folder, (PROCESSOR_CONFIG, PREPROCESSOR_CONFIG)):
+        keys = _read(path)
+        settings |= keys | keys.get("image_processor", {}) | keys.get("feature_extractor", {})
+    return {key: value for key, value in settings.items() if not key.endswith(("_type", "_class"))}
 
 
 # The tokenizer
@@ -153,10 +170,19 @@ def _rewrite_tokenizer(files: Path, target: Path, base: Part | None) -> None:
         if not (file.suffix == ".jinja" and (files / file).exists()):  # the run may have changed its template
             copy_file(base.folder / file, target / file)
     changes = _changed_settings(own, original) if copied else {}
+    if copied and _model_type(target) != _model_type(base.folder):
+        # The base may leave the class, and so the special tokens, to a config.json that the export does not have
+        stated = _read(target / TOKENIZER_CONFIG)
+        if not stated.get("tokenizer_class"):
+            changes = transformers_layout.with_older_tokenizer_keys(own)
     if changes:
         write_json(target / TOKENIZER_CONFIG, _read(target / TOKENIZER_CONFIG) | changes)
         if any(key.endswith("_token") for key in changes):  # this file would undo that
             (target / "special_tokens_map.json").unlink(missing_ok=True)
+
+
+def _model_type(folder: Path) -> str | None:
+    return _read(folder / MODEL_CONFIG).get("model_type") if (folder / MODEL_CONFIG).exists() else None
 
 
 def _same_tokenizer(files: Path, base: Part) -> Any:

@@ -17,6 +17,7 @@ import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_map_only
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 import horovod_dpsgd as dpsgd
@@ -134,6 +135,23 @@ def horovod(options, folder, resumes, passes=4, clips=True):
     return state
 
 
+def check_scripts_of_0_10_0():
+    """They leave the broadcast of an untrained backbone to the wrapper, and clip without `synchronize()`."""
+    for loads in (False, True):
+        torch.manual_seed(0 if loads else RANK)
+        model = Centered().layers
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, backward_passes_per_step=2, **OPTIONS)
+        if loads and RANK == 0:
+            model.load_state_dict(Centered().layers.state_dict())
+        with optimizer.averaged():
+            check_learner_agrees(model)
+        for rows in batches(0):
+            checkpoint(model, rows.requires_grad_(), use_reentrant=True).square().sum().backward()
+        assert len(set(hvd.allgather_object(model[2].bias.grad.sum().item()))) == 1
+        optimizer.step()
+        optimizer.close()
+
+
 def accelerate(options, folder, resumes):
     from accelerate import Accelerator
 
@@ -153,6 +171,11 @@ def accelerate(options, folder, resumes):
                     accelerator.clip_grad_norm_(model.parameters(), 0.1)
                 optimizer.step()
                 optimizer.zero_grad()
+        if RANK == 0:  # a sample, for which no other rank waits
+            center = module.center.clone()
+            module(rows)
+            module.center.copy_(center)
+        accelerator.wait_for_everyone()
         if step + 1 == SAVED:
             accelerator.save_state(folder)
     check_learner_agrees(module)
@@ -181,14 +204,14 @@ def trainer(options, folder, resumes, **arguments):
     return model.state_dict()
 
 
-def as_of_0_10_0(checkpoint):
+def as_of_0_10_0(folder):
     """In that release each rank counted its own tokens, so that the ranks of a learner drifted apart."""
-    tokens = checkpoint / token_weights.FILE.format(rank=RANK)
+    tokens = folder / token_weights.FILE.format(rank=RANK)
     counts = json.loads(tokens.read_text())
     del counts["is_of_learner"]
     tokens.write_text(json.dumps(counts))
     if RANK % 2:
-        file = checkpoint / f"learner_{RANK}.pt"
+        file = folder / f"learner_{RANK}.pt"
         drifted = tree_map_only(torch.Tensor, lambda t: t * 1.01 if t.shape == (32, 8) else t, torch.load(file))
         torch.save(drifted, file)
     dpsgd.init().barrier()
@@ -251,6 +274,8 @@ for number, script in enumerate(SCRIPTS[KIND]):
     else:
         expected = outcome(script, OPTIONS, Path(f"converted-{number}"), resumes=True)
     torch.testing.assert_close(converted, expected, rtol=1e-5, atol=1e-6, msg=f"{script}: {{}}".format)
+if (KIND, HOSTS) == ("horovod", 1):
+    check_scripts_of_0_10_0()
 if (KIND, HOSTS) == ("trainer", 2):
     as_of_0_10_0(Path(f"converted-0/checkpoint-{SAVED}"))
     outcome(trainer, OPTIONS, Path("converted-0"), resumes=True)  # which checks in each step that the ranks agree
