@@ -47,8 +47,10 @@ def pytest_addoption(parser):
 
 
 @pytest.fixture
-def soak(pytestconfig):
+def soak(pytestconfig, monkeypatch):
     """Whether the long form of a test runs (--soak). Only tests that use this fixture have one."""
+    if pytestconfig.getoption("soak"):
+        monkeypatch.setenv("TESTS_SOAK", "1")  # for support/forms.py
     return pytestconfig.getoption("soak")
 
 

@@ -165,13 +165,14 @@ def test_a_command_that_is_not_there_is_not_started_again(tmp_path):
 
 
 @pytest.mark.mpi
-def test_a_training_job_whose_learner_is_killed_ends_as_if_nothing_had_happened(loaded_python, mpirun, tmp_path):
+def test_a_training_job_whose_learner_is_killed_ends_as_if_nothing_had_happened(loaded_python, mpirun, tmp_path, soak):
     """Learner 1 is killed in the 13th step of each start, after a new checkpoint. The third start completes the run."""
     train, faulty = REPOSITORY / "benchmarks/cv/train.py", REPOSITORY / "tests/reliability/faulty_train.py"
     options = ["--algo", "dpsgd", "--topology", "matching", "--synthetic", "--batch-size", "300", "--max-steps", "30"]
     options += ["--checkpoint-every", "10", "--keep", "0"]
-    mpirun(3, train, *options, "--output", tmp_path / "whole")
-    launch = [*mpi.mpirun(3), loaded_python, str(faulty), *options]
+    ranks = 3 if soak else 2
+    mpirun(ranks, train, *options, "--output", tmp_path / "whole")
+    launch = [*mpi.mpirun(ranks), loaded_python, str(faulty), *options]
     command = [*RESTART, "--done", str(tmp_path / "parts/result.json"), "--", *launch]
     command += ["--output", str(tmp_path / "parts"), "--resume", "auto"]
     done = subprocess.run(

@@ -28,17 +28,18 @@ def test_dpsgd_matches_equation_2_without_mpi(torchrun):
     assert torchrun(3, find_program("dpsgd_matches_reference.py")).stdout.count("equal") == 9
 
 
-def test_variants_of_dpsgd_match_their_equations(mpirun):
-    assert mpirun(4, find_program("variants_match_reference.py"), "--nodes", "0011").stdout.count("equal") == 15
+def test_variants_of_dpsgd_match_their_equations(mpirun, soak):
+    nodes = "0011" if soak else "001"
+    assert mpirun(len(nodes), find_program("variants_match_reference.py"), "--nodes", nodes).stdout.count("equal") == 15
 
 
-@pytest.mark.parametrize("placements", [["0"], ["011"], slow(["000"])], ids="-".join)
+@pytest.mark.parametrize("placements", [slow(["0"]), ["01"], slow(["011"]), slow(["000"])], ids="-".join)
 def test_dpsgd_mixes_moments_as_the_weights(mpirun, placements):
     done = mpirun(len(placements[0]), find_program("moments_match_reference.py"), "--nodes", *placements)
     assert done.stdout.count("equal") == 8 * len(placements)
 
 
-@pytest.mark.parametrize("n", [1, 3, slow(5)])
+@pytest.mark.parametrize("n", [slow(1), 3, slow(5)])
 def test_ssgd_matches_single_process_and_complete_dpsgd(mpirun, n):
     pytest.importorskip("horovod")
     assert "equal" in mpirun(n, find_program("ssgd_matches_single_process.py")).stdout
@@ -51,7 +52,7 @@ def test_adpsgd_keeps_the_mean_to_the_last_bit(mpirun, placements):
 
 
 @pytest.mark.parametrize("nodes", [slow("000"), "0011"])
-def test_adpsgd_averages_long_vectors_as_a_whole(mpirun, nodes):
+def test_adpsgd_averages_long_vectors_as_a_whole(mpirun, nodes, soak):
     """The vectors are long enough to detect two learners that average with a third one at the same time."""
-    done = mpirun(len(nodes), find_program("adpsgd_keeps_the_mean.py"), 12, 2_000_000, "--nodes", nodes)
+    done = mpirun(len(nodes), find_program("adpsgd_keeps_the_mean.py"), 12 if soak else 4, 2_000_000, "--nodes", nodes)
     assert "exact" in done.stdout

@@ -6,11 +6,22 @@ from conftest import find_program
 from horovod_dpsgd.job import subgroups
 
 PROGRAM = find_program("several_ranks.py")
+BETWEEN_LEARNERS = ("ddp_before_and_after", "options", "compressed", "observed_share", "rescaled", "resumed", "errors")
+WITHIN_A_LEARNER = (
+    "equation", "passes_of_one_rank", "overflow", "skipped", "unusual_gradients", "sparse_and_unfrozen", "checkpointed",
+    "loaded_on_rank_0", "recipe",
+)  # fmt: skip
 
 
 @pytest.mark.mpi
 def test_learners_of_two_ranks_train_by_equation_2(torchrun, soak):
-    assert torchrun(6 if soak else 4, PROGRAM).stdout.count("passed") == 18
+    checks = () if soak else BETWEEN_LEARNERS
+    assert torchrun(6 if soak else 4, PROGRAM, *checks).stdout.count("passed") == (len(checks) or 18)
+
+
+@pytest.mark.mpi
+def test_the_ranks_of_one_learner_agree(torchrun):
+    assert torchrun(2, PROGRAM, *WITHIN_A_LEARNER).stdout.count("passed") == len(WITHIN_A_LEARNER)
 
 
 @pytest.mark.mpi

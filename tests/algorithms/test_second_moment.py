@@ -205,9 +205,10 @@ def in_a_job(request, launcher, what):
 
 @pytest.mark.mpi
 @pytest.mark.parametrize(
-    "launcher", [slow("torchrun"), "elastic, asynchronous", slow("mpirun, asynchronous"), slow("elastic")]
+    "launcher",
+    ["mpirun", slow("torchrun"), slow("elastic, asynchronous"), slow("mpirun, asynchronous"), slow("elastic")],
 )
-def test_rare_classes_get_their_share_of_the_probability(request, launcher):
+def test_rare_classes_get_their_share_of_the_probability(request, launcher, soak):
     result = in_a_job(request, launcher, "classes")
     assert 0.8 < result["rare"] < 1.25 and result["profiles"]
 

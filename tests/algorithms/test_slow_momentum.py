@@ -169,7 +169,7 @@ def on_a_quadratic(curvatures, steps, is_slow=True, beta_1=0.9, noise=0.0, **mix
     return torch.stack(history)
 
 
-@pytest.mark.parametrize("beta_1", [slow(0.0), 0.9, slow_momentum.MAX_BETA_1])
+@pytest.mark.parametrize("beta_1", [slow(0.0), slow(0.9), slow_momentum.MAX_BETA_1])
 @pytest.mark.costly
 def test_it_is_stable_on_a_quadratic_wherever_plain_dpsgd_is(beta_1):
     curvatures = torch.logspace(-1.7, 2.5, 40)  # times the learning rate

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import soundfile
 import torch
-from conftest import error_line
+from conftest import error_line, slow
 from support.inference_commands import evaluate, predict, refusal, train
 from support.speech import RATE, noise, spoken
 from support.whisper import POSITIONS, record, save_whisper, whisper_task, write_corpus
@@ -273,7 +273,7 @@ def test_predict_warns_if_even_a_single_word_runs_out_of_tokens(trained, corpus,
     assert "a.wav: words may be missing" not in said
 
 
-@pytest.mark.parametrize(("rank", "target"), [(0, "folder"), (0, "model.pt"), (4, "adapter")])
+@pytest.mark.parametrize(("rank", "target"), [(0, "folder"), slow(0, "model.pt"), (4, "adapter")])
 def test_the_export_gives_the_words_of_predict(model, corpus, learners, tmp_path, rank, target):
     """The model has hardly learned, so that its words depend on every detail of the decoding."""
     task = whisper_task(model, corpus, model_options={"lora_rank": rank}, data_options={"language": "de"}, lr=0.003)

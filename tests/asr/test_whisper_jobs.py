@@ -2,7 +2,7 @@
 
 import pytest
 from conftest import HUNG, REPOSITORY, find_program, run
-from support.whisper import save_whisper, write_corpus
+from support.whisper import small_inputs
 
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training.storage import saved_model
@@ -14,14 +14,14 @@ TRAIN = REPOSITORY / "benchmarks/asr/train.py"
 
 
 @pytest.fixture
-def inputs(tmp_path):
-    return save_whisper(tmp_path / "whisper"), write_corpus(tmp_path / "vowels")
+def inputs(tmp_path, soak):
+    return small_inputs(tmp_path, soak)
 
 
-def test_every_algorithm_trains_and_a_resumed_run_equals_the_uninterrupted_one(mpirun, inputs, tmp_path):
+def test_every_algorithm_trains_and_a_resumed_run_equals_the_uninterrupted_one(mpirun, inputs, tmp_path, soak):
     printed = mpirun(2, find_program("whisper_trains.py"), *inputs, tmp_path).stdout
-    assert printed.count(": trained") == 4 and "resumed: equal" in printed
-    assert printed.count("before training") == 5, "a resumed run does not repeat it"
+    assert printed.count(": trained") == (4 if soak else 2) and "resumed: equal" in printed
+    assert printed.count("before training") == (5 if soak else 3), "a resumed run does not repeat it"
 
 
 def test_an_elastic_job_has_the_scores_of_a_fixed_group(mpirun, loaded_python, inputs, tmp_path):

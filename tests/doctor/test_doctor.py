@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from conftest import HUNG, REPOSITORY, mpi_library, run
+from conftest import HUNG, REPOSITORY, mpi_library, run, slow
 
 from benchmarks.measurements.harness.mpi import is_mpich
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
@@ -394,7 +394,7 @@ def test_a_window_that_mpi_refuses_is_a_finding(mpirun) -> None:
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("problem", ["1 / 0", "1 / us.rank"])
+@pytest.mark.parametrize("problem", [slow("1 / 0"), "1 / us.rank"])
 def test_a_window_of_all_that_mpi_refuses_is_a_warning(mpirun, problem: str) -> None:
     """The check fails on all learners, or on one of two. On pretended nodes progress engines run at the same time."""
     program = (

@@ -48,12 +48,13 @@ def test_without_faults_it_computes_what_a_fixed_group_does(loaded_python, torch
     assert jobs[0].stderr == ""
 
 
-def test_the_others_go_on_wherever_learners_die(job):
+def test_the_others_go_on_wherever_learners_die(job, soak):
     job.start("--learners", 4)
     before = pids(job.until_together(0, 1, 2, 3))
+    more = ["0.forward", "1.backward", "3.update", "1.forward 2.forward", "0.forward 1.forward 2.forward"]
     for orders in [
-        "0.forward", "1.backward", "2.weights", "3.update", "0.mean",  # one of these has the rendezvous port
-        "1.forward 2.forward", "0.forward 1.forward 2.forward",
+        *(more if soak else ()),
+        "2.weights", "0.mean",
         "3.request 3.forward",  # its successor dies while it joins
         "any.reply 1.forward",  # who hands the weights over dies in the middle
     ]:  # fmt: skip
@@ -115,14 +116,14 @@ def test_deaths_leave_nothing_behind(job, soak):
 
     job.start("--learners", 3, "--silence", 2 if soak else 10)
     job.until_together(0, 1, 2)
-    before, after = held_after(10 if soak else 2), held_after(200 if soak else 4)
+    before, after = held_after(10 if soak else 2), held_after(200 if soak else 2)
     print(before, after)
     assert after["pid"] == before["pid"]
     assert after["threads"] <= before["threads"] + 1 and after["files"] <= before["files"] + 1  # the rendezvous port
     assert after["memory"] < before["memory"] + 6 * 2**20  # 200 states are 29 MB
 
 
-def test_who_is_let_in_and_where_learners_listen(job, loaded_python):
+def test_who_is_let_in_and_where_learners_listen(job, loaded_python, soak):
     meet = free_address()._replace(host="127.0.0.2")
     options = ["--learners", 1, "--places", 3, "--meet", meet, "--listen"]
     job.start(*options, "127.0.0.2")
@@ -141,7 +142,7 @@ def test_who_is_let_in_and_where_learners_listen(job, loaded_python):
         ("2", {"seed": 1}, "the topology of learner 2 is not that of the job"),
         ("2", {"asynchronous": True}, "the option asynchronous of learner 2 is not that of the job: True instead of"),
         ("2", {"mixing_strength": 0.5}, "the option mixing_strength of learner 2 is not that of the job"),
-    ]:
+    ][: None if soak else 2]:
         done = run([loaded_python, *job.script(**keywords)], HUNG, 1, env=by_hand | {"DPSGD_PLACE": place})
         assert line in done.stderr
     job.finish(0, 1)

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 
 import psutil
 import pytest
-from conftest import HUNG
+from conftest import HUNG, slow
 from support.elastic_networks import until
 
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -215,7 +215,7 @@ print("connected")
 """
 
 
-@pytest.mark.parametrize(("learners", "ranks"), [(2, 1), (1, 2)])
+@pytest.mark.parametrize(("learners", "ranks"), [slow(2, 1), (1, 2)])
 def test_a_script_may_choose_its_address_before_it_imports_the_package(tmp_path, learners, ranks):
     options = f"--learners {learners} --ranks-per-learner {ranks} --max-restarts 0"
     with started(tmp_path, CHOOSES_ADDRESSES, options, PORT=str(free_address().port)) as command:

@@ -15,11 +15,11 @@ from horovod_dpsgd.elastic.__main__ import free_address
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="PyTorch has no Muon")]
 
 
-def train(python, folder, steps):
+def train(python, folder, steps, soak):
     """Returns the output so far, and for each place the notes of its processes, in the order in which they began."""
     words = [python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
     words += [f"--meet={free_address()}", find_program("gpt_with_faults.py"), REPOSITORY / "LICENSE"]
-    words += [f"--steps={steps}", "--every=10", "--folder=run"]
+    words += [f"--steps={steps}", "--every=10", "--folder=run", f"--accumulate={2 if soak else 1}"]
     with Job(python, folder) as job, open(folder / "log", "a") as log:
         job.commands += [subprocess.Popen(words, cwd=folder, stdout=log, stderr=log, env=environment()) for _ in "ab"]
         assert [command.wait(HUNG) for command in job.commands] == [0, 0], job.log
@@ -27,9 +27,9 @@ def train(python, folder, steps):
     return job.log, [sorted(processes, key=lambda lines: lines[0]["step"]) for processes in notes]
 
 
-def test_all_hosts_finish_with_the_best_model_and_read_on(loaded_python, tmp_path):
-    train(loaded_python, tmp_path, 40)
-    log, ((slow, slow_resumed), (dead, replacement, resumed)) = train(loaded_python, tmp_path, 45)
+def test_all_hosts_finish_with_the_best_model_and_read_on(loaded_python, tmp_path, soak):
+    train(loaded_python, tmp_path, 40, soak)
+    log, ((slow, slow_resumed), (dead, replacement, resumed)) = train(loaded_python, tmp_path, 45, soak)
     losses = {int(step): float(loss) for step, loss in re.findall(r"step (\d+): validation loss (\d+\.\d{3})", log)}
     assert list(losses) == [10, 20, 30, 40, 45] and losses[40] < losses[10]
     assert round(torch.load(tmp_path / "run/best.pt")["loss"], 3) == min(losses.values())

@@ -66,7 +66,7 @@ def disturb(job):
 
 @pytest.mark.parametrize("compression", ["none", "bfloat16", 16, "auto"])
 def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, soak, compression):
-    for seed in range(100 if soak else 2):
+    for seed in range(100 if soak else 1):
         chance = random.Random(seed)
         links = [[(WHOLE * 10 ** chance.uniform(-0.5, 3), chance.uniform(0, 0.2)) for _ in "abcd"] for _ in "abcd"]
         seconds = [chance.choice([0.05, 0.1, 0.5]) for _ in links]

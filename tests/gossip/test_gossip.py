@@ -6,8 +6,8 @@ from conftest import find_program, slow
 pytestmark = pytest.mark.mpi
 
 
-@pytest.mark.parametrize("nodes", ["0", "000", "0011", slow("012"), slow("0000"), slow("00122")])
-def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes):
+@pytest.mark.parametrize("nodes", ["0", "001", slow("000"), slow("0011"), slow("012"), slow("0000"), slow("00122")])
+def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes, soak):
     assert "kept" in mpirun(len(nodes), find_program("mixing_keeps_the_mean.py"), "--nodes", nodes).stdout
 
 
@@ -20,7 +20,7 @@ def test_the_same_holds_under_torchrun(torchrun, soak):
 
 
 def test_a_share_of_each_hosts_mean_crosses(mpirun, soak):
-    placements = ["0011", "0101", "0001", "0122", "0000"] if soak else ["0011", "0001", "0122"]
+    placements = ["0011", "0101", "0001", "0122", "0000"] if soak else ["0011", "0122"]
     done = mpirun(4, find_program("shares_cross.py"), "--nodes", *placements)
     assert done.stdout.count("shares cross") == len(placements)
     assert "by shared memory and one-sided MPI or all-reduce and one-sided MPI" in done.stdout
@@ -35,7 +35,7 @@ def test_shared_memory_without_mpi_is_private_and_leaves_nothing(torchrun):
     assert torchrun(2, find_program("shared_files.py")).stdout.count("right") == 2
 
 
-@pytest.mark.parametrize("nodes", ["0", "000", "01", "00122"])
+@pytest.mark.parametrize("nodes", [slow("0"), slow("000"), "01", "00122"])
 def test_bytes_are_those_of_the_matrix_and_the_nodes(mpirun, nodes):
     assert "counted" in mpirun(len(nodes), find_program("bytes_are_counted.py"), "--nodes", nodes).stdout
 
@@ -81,7 +81,7 @@ def test_exchanges_in_place_are_never_torn_or_stale_without_mpi(torchrun, soak):
     assert "none torn or stale" in done.stdout
 
 
-@pytest.mark.parametrize("nodes", ["000", "00122"])
+@pytest.mark.parametrize("nodes", [slow("000"), "00122"])
 def test_exchanges_of_nodes_are_never_torn_or_stale(no_torn_reads, nodes):
     no_torn_reads(len(nodes), 1500, "hierarchical", 10_031, "--nodes", nodes)
 

@@ -7,7 +7,7 @@ from horovod_dpsgd.gossip.transports.one_sided import TESTED_LIBRARIES
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("placements", [["001"], slow(["01"]), slow(["00122", "01010"])], ids="-".join)
+@pytest.mark.parametrize("placements", [["01"], slow(["001"]), slow(["00122", "01010"])], ids="-".join)
 def test_results_equal_those_of_messages(mpirun, placements):
     done = mpirun(len(placements[0]), find_program("transports_agree.py"), "--nodes", *placements)
     assert done.stdout.count("the transports agree") == len(placements)

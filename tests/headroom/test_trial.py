@@ -12,10 +12,10 @@ SCRIPT, RUNNER = find_program("tried_script.py"), "horovod_dpsgd.headroom.runner
 
 
 @pytest.mark.mpi
-def test_a_word_makes_a_script_train_by_equation_1(mpirun, torchrun):
+def test_a_word_makes_a_script_train_by_equation_1(mpirun, torchrun, soak):
     """PyTorch averages the gradients of models under DDP; all others are averaged by what connects the learners."""
     assert mpirun(2, find_program("ssgd_in_scripts.py")).stdout.count("equals eq. 1") == 4
-    assert torchrun(3, find_program("ssgd_in_scripts.py")).stdout.count("equals eq. 1") == 7
+    assert torchrun(3 if soak else 2, find_program("ssgd_in_scripts.py")).stdout.count("equals eq. 1") == 7
 
 
 def seen(done):

@@ -4,12 +4,12 @@ import json
 from importlib.util import find_spec
 
 import pytest
-from conftest import HUNG, find_program, run
+from conftest import HUNG, find_program, run, slow
 
 
 @pytest.mark.mpi
 @pytest.mark.skipif(not find_spec("accelerate"), reason="accelerate is not installed")
-@pytest.mark.parametrize("loop", ["epochs", "intervals", "own"])
+@pytest.mark.parametrize("loop", [slow("epochs"), "intervals", "own"])
 def test_a_replacement_is_a_whole_learner(loaded_python, tmp_path, loop):
     words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", "--max-restarts=1"]
     log = run([*words, str(find_program("accelerate_replacement.py")), str(tmp_path), loop], HUNG, 0).stderr

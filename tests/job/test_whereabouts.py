@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from conftest import find_program
+from conftest import find_program, slow
 
 from horovod_dpsgd.job import waiting, whereabouts
 from horovod_dpsgd.job.groups import Mailbox
@@ -202,7 +202,7 @@ def test_averaged_may_take_any_time_but_all_have_to_enter_it(request, launcher, 
     ("launcher", "way", "skip"),
     [
         ("torchrun", "continue, all_reduce", "skipped step() at step 5"),
-        ("torchrun", "last, continue, all_reduce, averaged", "skipped step() at step 8"),
+        slow("torchrun", "last, continue, all_reduce, averaged", "skipped step() at step 8"),
         ("torchrun", "late, all_reduce", "skipped step() at step 5"),
         ("torchrun", "counter, averaged", "skipped step() at step 5"),
         ("mpirun", "last, continue, mean_of, averaged", "skipped step() at step 8"),

@@ -4,6 +4,7 @@ import json
 
 import pytest
 import torch
+from conftest import slow
 
 from benchmarks import model_costs, tasks
 from benchmarks.paper.points import Points
@@ -30,7 +31,7 @@ def test_networks_have_the_size_they_are_known_to_have(network, parameters):
     assert model_costs.count(tasks.find(recipe.task)(recipe, False)) == (parameters, 4 * parameters)
 
 
-@pytest.mark.parametrize(("scale", "device"), [("cpu", "cpu"), ("paper", "cuda")])
+@pytest.mark.parametrize(("scale", "device"), [slow("cpu", "cpu"), ("paper", "cuda")])
 def test_an_epoch_has_as_many_samples_as_the_task_of_the_recipe(monkeypatch, scale, device):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     for net in model_costs.NETS:

@@ -1,5 +1,7 @@
 """A language model is built with the shapes that its stored weights have."""
 
+import json
+
 import pytest
 
 from benchmarks.common import pretrained
@@ -15,7 +17,8 @@ def test_a_size_that_kwargs_ignore_is_not_taken_for_padding(tmp_path):
     assert OwnLanguageModel(recipe, 20, 8).build().embedding_dim == 20
 
     (tmp_path / FOLDER).mkdir()
-    (tmp_path / FOLDER / LOADING).write_text("outputs.drop_spare_logits(model, 20)")
+    code = "model = make_network(); outputs.drop_spare_logits(model, 20)"
+    (tmp_path / FOLDER / LOADING).write_text(json.dumps({"format": 18, "folder": code, "file": code}))
     recipe.stored_run = tmp_path
     assert OwnLanguageModel(recipe, 20, 8).build().embedding_dim == 99
 

@@ -163,13 +163,14 @@ def test_amp_gathers_in_bfloat16_unless_the_run_began_without(runs, mpirun, tmp_
 
 
 @pytest.mark.mpi
-def test_ssgd_is_hybrid_sharding_and_stores_one_model(runs, torchrun, tmp_path):
-    options = "--algo ssgd --max-steps 3"
+def test_ssgd_is_hybrid_sharding_and_stores_one_model(runs, torchrun, tmp_path, soak):
+    steps = 3 if soak else 2
+    options = f"--algo ssgd --max-steps {steps} --set eval_own=false"
     sharded = command(runs, tmp_path / "sharded", f"{options} {PAIRS}")
     torchrun(4, RUNS, sharded, command(runs, tmp_path / "whole", f"{options} {UNSHARDED}"))
     assert_same_weights(tmp_path / "sharded", tmp_path / "whole")
     assert read_result(tmp_path / "sharded")["gradient_backend"] == "fsdp"
-    reader = shard_files.PartReader(tmp_path / "sharded/checkpoints/step-00000003", "exp_avg")
+    reader = shard_files.PartReader(tmp_path / f"sharded/checkpoints/step-{steps:08d}", "exp_avg")
     assert reader.keys["model.norm.weight"] == ["learner-0.model.norm.weight"]
 
 
@@ -191,11 +192,11 @@ def test_other_models_and_options_take_the_same_steps(runs, mpirun, tmp_path, so
 
 @pytest.mark.mpi
 @pytest.mark.skipif(bool(simulated_gpu.why_not()), reason=simulated_gpu.why_not() or "")
-def test_gpus_take_the_same_steps(runs, tmp_path):
-    options = f"{PAIRS} --max-steps 2 --set eval_own=false"
+def test_gpus_take_the_same_steps(runs, tmp_path, soak):
+    options = f"{PAIRS} --max-steps {2 if soak else 1} --set eval_own=false"
     lines = [command(runs, tmp_path / "sharded", options), command(runs, tmp_path / "whole", f"{options} {UNSHARDED}")]
     python = [python_with_pytorch("TESTS_SIMULATED_GPU"), str(simulated_gpu.HERE / "kernels.py")]
-    run([*mpi.mpirun(4), *python, RUNS, *lines], HUNG, 0, env={"SIMULATED_FOLDER": str(tmp_path)})
+    run([*mpi.mpirun(4 if soak else 2), *python, RUNS, *lines], HUNG, 0, env={"SIMULATED_FOLDER": str(tmp_path)})
     assert read_result(tmp_path / "sharded")["device"] == "cuda"
     assert_same_weights(tmp_path / "sharded", tmp_path / "whole")
 

@@ -29,10 +29,10 @@ def mpich():
     return job
 
 
-def test_it_is_mpich(mpich):
-    """Its launcher starts these learners itself. Those of the other tests are forks."""
+def test_it_is_mpich(mpich, soak):
+    """In the long form its launcher starts these learners itself. Those of the other tests are forks."""
     code = "import horovod_dpsgd as d; n = d.size(); from mpi4py import MPI; print(f'{n}: {MPI.Get_library_version()}')"
-    assert mpich(2, "-c", code, afresh=True).stdout.count("2: MPICH") == 2
+    assert mpich(2, "-c", code, afresh=soak).stdout.count("2: MPICH") == 2
 
 
 def test_dpsgd_matches_equation_2(mpich):

@@ -58,7 +58,7 @@ def test_a_restarted_job_does_not_find_the_old_address_of_nccl(torchrun):
     assert torchrun(2, *SCENES, "restart", restarts=1).stdout.count("ended") == 2
 
 
-def test_what_a_step_costs(torchrun):
+def test_what_a_step_costs(torchrun, soak):
     costs = {row["case"]: row for row in map(json.loads, torchrun(2, GPU_PROGRAMS / "costs.py").stdout.splitlines())}
     for case, peak in {"float32": 2.25, "GradScaler": 2.25, "bfloat16": 2.25, "compressed": 1.25}.items():
         cost = costs[case]
@@ -130,10 +130,11 @@ def test_hierarchical_averages_by_nccl_and_only_the_share_that_crosses_reaches_t
         slow("mpirun", 1, "shared memory and one-sided MPI or all-reduce and one-sided MPI"),
     ],
 )
-def test_shares_cross_between_gpus(request, launcher, gpus, route):
-    program = (*COMPUTING, find_program("shares_cross.py"), "--device", "cuda", "--nodes", "0011", "0001")
+def test_shares_cross_between_gpus(request, launcher, gpus, route, soak):
+    placements = ("0011", "0001") if soak else ("0011",)
+    program = (*COMPUTING, find_program("shares_cross.py"), "--device", "cuda", "--nodes", *placements)
     done = request.getfixturevalue(launcher)(4, *program, env={"SIMULATED_GPUS": str(gpus)})
-    assert done.stdout.count(f"shares cross by {route}") == 2 and "is aborted" not in done.stderr
+    assert done.stdout.count(f"shares cross by {route}") == len(placements) and "is aborted" not in done.stderr
 
 
 def test_under_mpirun_a_learners_ranks_follow_the_equation_with_and_without_nccl(mpirun):
@@ -142,7 +143,7 @@ def test_under_mpirun_a_learners_ranks_follow_the_equation_with_and_without_nccl
     assert done.stderr.count("is aborted") <= 2, "the first learner's communicator ends in order"
 
 
-def test_an_asynchronous_learner_reserves_no_more_memory_than_a_synchronous_one(loaded_python):
+def test_an_asynchronous_learner_reserves_no_more_memory_than_a_synchronous_one(loaded_python, soak):
     printed = run([loaded_python, str(GPU_PROGRAMS / "coding_memory.py")], HUNG, 0).stdout
     assert 1 < max(map(float, printed.split())) <= 2.2
 
@@ -160,9 +161,9 @@ def test_the_simulator_notices_mistakes(loaded_python, tmp_path, mistake, status
 
 
 def test_weights_are_staged_through_main_memory_under_mpirun(mpirun, soak):
-    options = ["--device", "cuda", "--nodes", "001"]
+    options = ["--device", "cuda", "--nodes", "001" if soak else "01"]
     options += [] if soak else ["--topologies", "matching", "hierarchical"]
-    assert "kept" in mpirun(3, *COMPUTING, find_program("mixing_keeps_the_mean.py"), *options).stdout
+    assert "kept" in mpirun(3 if soak else 2, *COMPUTING, find_program("mixing_keeps_the_mean.py"), *options).stdout
 
 
 def test_the_mean_of_two_equal_hosts_is_one_sided(mpirun):
@@ -182,24 +183,34 @@ SMALL = {"cv": (), "asr": ("--batch-size", 8, "--warmup", 0, "--set", SMALL_LSTM
 
 
 @pytest.mark.parametrize(("area", "algo"), [("cv", "dpsgd"), ("cv", "ssgd"), ("asr", "dpsgd")])
-def test_the_training_program_gives_the_loss_of_cpus(torchrun, tmp_path, area, algo):
+def test_the_training_program_gives_the_loss_of_cpus(torchrun, tmp_path, area, algo, soak):
     losses = []
     for device in ("cpu", "cuda"):
-        options = ("--algo", algo, "--synthetic", "--max-steps", 4, "--device", device, "--output", tmp_path / device)
+        options = (
+            "--algo",
+            algo,
+            "--synthetic",
+            "--max-steps",
+            4 if soak else 2,
+            "--device",
+            device,
+            "--output",
+            tmp_path / device,
+        )
         torchrun(2, *COMPUTING, REPOSITORY / f"benchmarks/{area}/train.py", *options, *SMALL[area])
         losses.append(json.loads((tmp_path / device / "result.json").read_text())["heldout"]["loss"])
     assert losses[1] == pytest.approx(losses[0], abs=1e-5)
 
 
 @pytest.mark.usefixtures("cache")
-def test_whisper_has_the_scores_of_cpus_and_transcribes(torchrun, loaded_python, tmp_path):
+def test_whisper_has_the_scores_of_cpus_and_transcribes(torchrun, loaded_python, tmp_path, soak):
     pytest.importorskip("peft")
-    from support.whisper import save_whisper, write_corpus
+    from support.whisper import small_inputs
 
-    model, corpus = save_whisper(tmp_path / "whisper"), write_corpus(tmp_path / "vowels")
+    model, corpus = small_inputs(tmp_path, soak)
     words = [REPOSITORY / "benchmarks/asr/train.py", "--recipe=fine-tune-whisper", f"--set=model=hf:{model}"]
     words += ["--data-dir", corpus, "--set=data_options.workers=0", "--batch-size=4", "--max-steps=2"]
-    torchrun(2, *COMPUTING, *words, "--device=cuda", "--output", tmp_path / "run")
+    torchrun(2 if soak else 1, *COMPUTING, *words, "--device=cuda", "--output", tmp_path / "run")
     on_gpus = json.loads((tmp_path / "run/result.json").read_text())["heldout"]
     on_cpu = evaluate(tmp_path / "run", "--device=cpu")
     for key in ("loss", "error_percent", "character_error_percent"):
@@ -232,12 +243,14 @@ def elastic(python, ranks, *words):
     return run([python, "-m", "horovod_dpsgd.elastic", *options, *map(str, words)], HUNG, 0)
 
 
-def test_asynchronous_learners_of_two_ranks_keep_their_mean_and_approach_it(loaded_python):
-    done = elastic(loaded_python, 2, KERNELS, "-m", "horovod_dpsgd.doctor", "--asynchronous", "--model-size", "1KB")
+def test_asynchronous_learners_keep_their_mean_and_approach_it(loaded_python, soak):
+    done = elastic(
+        loaded_python, 2 if soak else 1, KERNELS, "-m", "horovod_dpsgd.doctor", "--asynchronous", "--model-size", "1KB"
+    )
     assert re.search(r"ok .* on cuda", done.stdout) and "is aborted" not in done.stderr
 
 
-@pytest.mark.parametrize("mode", ["64, asynchronous", "64, two ranks", "64, FSDP2, asynchronous"])
+@pytest.mark.parametrize("mode", ["64, asynchronous", slow("64, two ranks"), "64, FSDP2, asynchronous"])
 def test_only_messages_reach_the_host_in_an_elastic_step(loaded_python, mode):
     program = runpy.run_path(str(path := GPU_PROGRAMS / "elastic_costs.py"))
     done = elastic(loaded_python, program["MODES"][mode][0], path, mode, "--size=tiny", "--seconds=0.1", "--steps=5")

@@ -47,8 +47,14 @@ def test_elastic_learners_of_one_rank_take_the_options_of_the_diff(loaded_python
 
 
 @pytest.mark.mpi
-def test_the_options_train_through_a_straggler_and_a_death(loaded_python, tmp_path):
-    words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=4", find_program("readme_with_faults.py")]
+def test_the_options_train_through_a_straggler_and_a_death(loaded_python, tmp_path, soak):
+    words = [
+        loaded_python,
+        "-m",
+        "horovod_dpsgd.elastic",
+        f"--learners={4 if soak else 2}",
+        find_program("readme_with_faults.py"),
+    ]
     done = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=HUNG)
     assert done.returncode == 0 and (tmp_path / "back").exists(), done.stderr
     assert re.findall(r"step (\d+): loss", done.stdout) == ["100", "200", "300", "400"]

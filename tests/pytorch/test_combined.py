@@ -61,5 +61,5 @@ def test_lists_that_cannot_work_are_refused():
 
 
 @pytest.mark.mpi
-def test_a_list_trains_and_resumes_as_separate_wrappers_do(torchrun, tmp_path):
+def test_a_list_trains_and_resumes_as_separate_wrappers_do(torchrun, tmp_path, soak):
     torchrun(2, find_program("several_optimizers.py"), tmp_path)

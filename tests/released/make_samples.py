@@ -79,6 +79,8 @@ def write_run(source: Path, folder: Path, name: str) -> None:
         train(source, resumed, name, "--resume", "auto")
         shutil.copy(resumed / name / "result.json", run)
     result = json.loads((run / "result.json").read_text())
+    for path in run.glob(".horovod_dpsgd/base/sources.json"):
+        path.write_text(path.read_text().replace(f"{folder.resolve()}/", ""))
     (run / "result.json").write_text(json.dumps(result | {"hosts": ["host"] * len(result["hosts"])}))
 
 

@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Python 3.14 wi
 
 ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(SAMPLES.glob("*.tar.xz"))}
 # Faster tests take the same steps of the upgrade as the runs of these releases
-ONLY_IN_SOAK = ("0.1.0-72ab", "0.1.0-e922", "0.1.0-222a", "0.2.0", "0.3.0", "0.4.0")
+ONLY_IN_SOAK = ("0.1.0-72ab", "0.1.0-e922", "0.1.0-222a", "0.2.0", "0.3.0", "0.4.0", "0.10.0-ed2a")
 ROUNDING = 1e-4  # of a loss, on another processor
 
 

@@ -5,13 +5,19 @@ import json
 import re
 
 import pytest
-from conftest import REPOSITORY, find_program
+from conftest import REPOSITORY, find_program, slow
 
 
 @pytest.mark.mpi
 @pytest.mark.parametrize(
     ("nodes", "topology"),
-    [("0", "matching"), ("000", "matching"), ("012", "matching"), ("011", "matching"), ("0011", "hierarchical")],
+    [
+        ("0", "matching"),
+        slow("000", "matching"),
+        slow("012", "matching"),
+        ("011", "matching"),
+        ("0011", "hierarchical"),
+    ],
 )
 def test_decentralized_optimizer_in_a_script_of_ones_own(mpirun, nodes, topology):
     done = mpirun(len(nodes), find_program("drop_in.py"), "--nodes", nodes, "--topology", topology)
@@ -96,8 +102,9 @@ def reasons_of_failures(checks, run):
 
 
 @pytest.mark.mpi
-def test_the_plain_example_runs(mpirun):
-    done = mpirun(2, REPOSITORY / "examples/three_lines.py")
+def test_the_plain_example_runs(mpirun, soak):
+    example = (REPOSITORY / "examples/three_lines.py").read_text()
+    done = mpirun(2, "-c", example if soak else example.replace("range(30)", "range(10)"))
     accuracy = float(re.search(r"accuracy ([\d.]+) %", done.stdout).group(1))
     assert accuracy > 90
     assert "own weights" not in done.stderr

@@ -10,8 +10,8 @@ pytestmark = pytest.mark.skipif(torch.__version__ < "2.6", reason="sharded model
 
 
 @pytest.mark.mpi
-def test_replicas_of_a_sharded_model_train_by_equation_2(torchrun):
-    assert torchrun(4, find_program("sharded_matches_reference.py")).stdout.count("equal") == 4
+def test_replicas_of_a_sharded_model_train_by_equation_2(torchrun, soak):
+    assert torchrun(4, find_program("sharded_matches_reference.py")).stdout.count("equal") == (4 if soak else 1)
 
 
 @pytest.mark.mpi

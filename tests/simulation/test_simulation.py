@@ -31,6 +31,7 @@ def test_quick_seeds(loaded_python):
     assert_all_hold(loaded_python, range(QUICK_SEEDS))
 
 
+@pytest.mark.slow  # test_quick_seeds is its short form
 def test_the_invariants_hold_and_none_is_rare(loaded_python):
     assert_all_hold(loaded_python, range(QUICK_SEEDS, QUICK_SEEDS + FIXED_SEEDS))
 
@@ -67,7 +68,9 @@ def test_an_invariant_that_rarely_applies_fails_the_run(capsys):
     assert capsys.readouterr().out.count("too rare") == 1
 
 
-def test_a_replay_repeats_every_packet(loaded_python):
+def test_a_replay_repeats_every_packet(loaded_python, soak):
     after_others = run([loaded_python, *COMMAND, "4", "3", "--verbose"], HUNG, 0).stdout.splitlines()
-    alone = run([sys.executable, *COMMAND, "3", "--verbose"], HUNG, 0, env={"PYTHONHASHSEED": "7"}).stdout.splitlines()
+    alone = run(
+        [sys.executable if soak else loaded_python, *COMMAND, "3", "--verbose"], HUNG, 0, env={"PYTHONHASHSEED": "7"}
+    ).stdout.splitlines()
     assert "the checksum of all packets" in alone[-2] and alone[-2] in after_others

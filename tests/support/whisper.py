@@ -63,6 +63,15 @@ def write_corpus(folder: Path, speakers=("ann", "bob", "cy"), suffix="wav") -> P
     return folder
 
 
+def small_inputs(folder: Path, is_long: bool) -> tuple[Path, Path]:
+    """A model and a corpus. An untrained model decodes slowly, so the short form holds out only three recordings."""
+    corpus = write_corpus(folder / "vowels")
+    if not is_long:
+        for path in corpus.glob("cy/*-*"):
+            path.unlink()
+    return save_whisper(folder / "whisper", positions=POSITIONS if is_long else 14), corpus
+
+
 def whisper_recipe(model: Path, data: Path, **keys):
     usual = {"model": f"hf:{model}", "data_dir": data, "batch_size": 4, "max_steps": 2, "device": "cpu"}
     return recipe_file.load("fine-tune-whisper", REPOSITORY / "benchmarks/asr/recipes", usual | keys)

@@ -1,6 +1,6 @@
 """Creates, uses and closes optimizers of every kind. Later rounds must take no more threads, files or memory.
 
-usage: optimizers_come_and_go.py FOLDER
+usage: optimizers_come_and_go.py FOLDER ROUNDS
 """
 
 import ctypes
@@ -46,7 +46,7 @@ def resources():
 
 
 used = []
-for number in range(4):
+for number in range(int(sys.argv[2])):
     for index, (numel, options) in enumerate(KINDS):
         train(numel, options, Path(sys.argv[1], f"{number}-{index}"))
     used.append(resources())

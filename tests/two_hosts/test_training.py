@@ -58,7 +58,7 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
     )
 
 
-def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded_python, tmp_path):
+def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded_python, tmp_path, soak):
     def train(name, steps, *options, each=2):
         recipe = "--recipe mnist-default --synthetic --batch-size 16 --lr 0.001 --set model_options.hidden=[1400]"
         recipe += " --set optimizer=adamw --set rescale_updates=true --set eval_own=false --set compression=16"
@@ -69,26 +69,27 @@ def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout + done.stderr, json.loads((tmp_path / name / "result.json").read_text())
 
-    output, whole = train("whole", 12)
+    steps = 12 if soak else 6
+    output, whole = train("whole", steps)
     assert "2 learners of 2 ranks on 2 hosts, " in output
     assert "topology auto has chosen ranks_per_learner=2 with compression=16" in output
     weights = 784 * 1400 + 1400 + 1400 * 10 + 10
     assert 2 * whole["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 16, rel=0.01)
 
     train("parts", 5)
-    _, parts = train("parts", 12, "--resume", "--diagnostics", "--set", "diagnostics_samples=64")
+    _, parts = train("parts", steps, "--resume", "--diagnostics", "--set", "diagnostics_samples=64")
     assert parts["heldout"] == whole["heldout"]
     assert parts["consensus_distance"] == whole["consensus_distance"] > 0
 
-    manifest = tmp_path / "parts/checkpoints/step-00000012/manifest.json"
+    manifest = tmp_path / f"parts/checkpoints/step-{steps:08d}/manifest.json"
     saved = json.loads(manifest.read_text())
     assert saved["members"] == [[0, 1], [2, 3]]
     manifest.write_text(json.dumps(saved | {"members": [[0, 2], [1, 3]]}))  # as with --map-by node
-    output, _ = train("parts", 13, "--resume")
-    assert "resuming after step 12, from the mean" in output
+    output, _ = train("parts", steps + 1, "--resume")
+    assert f"resuming after step {steps}, from the mean" in output
 
-    _, shrunk = train("parts", 14, "--resume", "--resume-average", each=1)
-    assert (shrunk["learners"], shrunk["ranks_per_learner"], shrunk["steps"]) == (2, 1, 14)
+    _, shrunk = train("parts", steps + 2, "--resume", "--resume-average", each=1)
+    assert (shrunk["learners"], shrunk["ranks_per_learner"], shrunk["steps"]) == (2, 1, steps + 2)
 
 
 @pytest.mark.slow  # gossip/test_one_sided.py compares them on one host
@@ -117,10 +118,10 @@ def test_a_job_whose_window_is_refused_sends_messages(loaded_python):
 
 @pytest.mark.parametrize(
     ("topology", "exchanges", "numel"),
-    [("random-ring", 2000, 1031), ("matching", 80, 600_003), ("complete", 80, 500_003)],  # the second is no packet
+    [("random-ring", 500, 1031), ("matching", 20, 600_003), ("complete", 20, 500_003)],  # the second is no packet
 )
 def test_exchanges_between_hosts_are_never_torn_or_stale(loaded_python, soak, topology, exchanges, numel):
-    program = [str(find_program("no_torn_reads.py")), str(exchanges * (10 if soak else 1)), topology, str(numel)]
+    program = [str(find_program("no_torn_reads.py")), str(exchanges * (40 if soak else 1)), topology, str(numel)]
     done = run_on_host1(["mpirun", "-np", "4", *mpirun_hosts(), loaded_python, *program], timeout=3600)
     output = f"{mpi_library()}: {done.stdout[-3000:]}{done.stderr[-3000:]}"
     assert "one-sided MPI, none torn or stale" in done.stdout, output

@@ -17,7 +17,7 @@ pytestmark = [
 HERE = Path(__file__).parent
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
 ONE_NETWORK, TWO_NETWORKS = None, "10gbit,10gbit"
-LARGE_MODEL = ("--synthetic", "--batch-size", 8, "--set", "model_options.hidden=[1400]")
+LARGE_MODEL = ("--synthetic", "--batch-size", 8, "--set", "model_options.hidden=[1400]", "--set", "eval_own=false")
 
 # Runs a script. The last learner gets SIGTERM when the run has logged its first steps
 TERMINATED = """
@@ -56,20 +56,23 @@ def jobs(pml, networks):
 
 
 @jobs("ob1", TWO_NETWORKS)
-def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, networks):
+def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, networks, soak):
     """One learner is no fork, so that it ends as a user's does."""
-    output = under_ucx(pml, networks, *one_afresh(0, loaded_python), HERE / "optimizers_come_and_go.py", tmp_path)
+    output = under_ucx(
+        pml, networks, *one_afresh(0, loaded_python), HERE / "optimizers_come_and_go.py", tmp_path, 4 if soak else 3
+    )
     assert output.count("has not grown") == 4
 
 
 @jobs("ob1", ONE_NETWORK)
-def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks):
+def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks, soak):
     run([loaded_python, str(REPOSITORY / "benchmarks/cv/mnist.py")], HUNG, 0)  # the hosts cannot download it
-    output = under_ucx(pml, networks, loaded_python, TRAIN, "--algo", "dpsgd", "--output", tmp_path)
+    length = () if soak else ("--max-steps", 300, "--batch-size", 400)
+    output = under_ucx(pml, networks, loaded_python, TRAIN, "--algo", "dpsgd", *length, "--output", tmp_path)
     assert f"through Open MPI's osc ucx and pml {pml}" in output or networks == TWO_NETWORKS  # which may be messages
     assert "the network between hosts is TCP on eth" in output and "RDMA" not in output
     assert result(tmp_path)["topology"] == "matching"
-    assert result(tmp_path)["heldout"]["error_percent"] < 3.5
+    assert result(tmp_path)["heldout"]["error_percent"] < (3.5 if soak else 12)
 
 
 @jobs("ucx", ONE_NETWORK)

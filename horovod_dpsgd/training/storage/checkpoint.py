@@ -234,8 +234,13 @@ def newest(
 ) -> Manifest | None:
     """Return the newest undamaged checkpoint in `folder`, or None if there is none. Collective if given `learners`.
 
-    Every learner checks a part of the files. `say` is called for each damaged checkpoint. Raises DataError, on all
-    learners, if every checkpoint is damaged. With `only_model`, only the files of `Manifest.of_model` are checked.
+    Every learner checks a part of the files. Raises DataError, on all learners, if every checkpoint is damaged.
+
+    Args:
+        folder: A run's `checkpoints`.
+        say: Gets a line for each damaged checkpoint.
+        learners: The ranks that share the work.
+        only_model: Whether to check only the files that hold the weights.
     """
     rank, size = (learners.rank, learners.size) if learners else (0, 1)
     candidates = folders(folder) if rank == 0 else []

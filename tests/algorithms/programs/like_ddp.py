@@ -13,10 +13,11 @@ import torch
 from torch import nn
 
 import horovod_dpsgd as dpsgd
+from tests.support.forms import IS_LONG
 
 CLASSES, FEATURES, STEPS = 300, 16, 300
 # The share scatters by about 0.04 from step to step, and the timing of asynchronous learners decides where it ends
-MEASURED_AT = range(STEPS, STEPS + 300, 30)
+MEASURED_AT = range(STEPS, STEPS + (300 if IS_LONG else 1), 30)
 keywords = json.loads(sys.argv[1])
 torch.manual_seed(0)
 centers, frequencies = torch.randn(CLASSES, FEATURES), 1 / torch.arange(2.0, CLASSES + 2)

@@ -14,8 +14,10 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.storage import checkpoint
 from tests.support import problems
+from tests.support.forms import IS_LONG
 
 STEPS = 3
+LORA_RANKS = {"ssgd": 0, "dpsgd": 2} | ({"ssgd-star": 2, "adpsgd": 0} if IS_LONG else {})
 learners = problems.start()
 model, corpus, folder = map(Path, sys.argv[1:])
 
@@ -35,7 +37,7 @@ def train(name: str, algo: str, steps: int, lora_rank: int, resume: bool = False
     return result, problems.flat(trainer.model)
 
 
-for algo, lora_rank in {"ssgd": 0, "ssgd-star": 2, "dpsgd": 2, "adpsgd": 0}.items():
+for algo, lora_rank in LORA_RANKS.items():
     result, _ = train(algo, algo, STEPS, lora_rank)
     if learners.rank == 0:
         before = json.loads((folder / algo / "metrics.jsonl").read_text().splitlines()[0])

@@ -8,11 +8,13 @@ from torch.optim import AdamW
 from torch.optim.lr_scheduler import ExponentialLR
 
 import horovod_dpsgd as dpsgd
+from tests.support.forms import IS_LONG
 
 Muon = getattr(torch.optim, "Muon", torch.optim.RMSprop)
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(dpsgd.rank())
-data = torch.randn(30, 2, 4, 16)
+STEPS = 30 if IS_LONG else 14
+data = torch.randn(STEPS, 2, 4, 16)
 
 
 def make(form, kind=Muon, **options):
@@ -28,7 +30,7 @@ def make(form, kind=Muon, **options):
     return model, wrappers, schedulers
 
 
-def train(model, wrappers, schedulers, until=30):
+def train(model, wrappers, schedulers, until=STEPS):
     for inputs, targets in data[wrappers[0].steps_taken : until]:
         (model(inputs) - targets).square().mean().backward()
         for each in [*wrappers, *schedulers]:
@@ -56,7 +58,7 @@ model, (optimizer,), _ = make("list")
 set_optimizer_state_dict(model, optimizer, get_optimizer_state_dict(first[0], first[1][0]))
 assert optimizer.state[model.bias]["step"] == 12
 
-for until in (12, 30):  # with a single learner, a checkpoint of the mean resumes exactly
+for until in (12, STEPS):  # with a single learner, a checkpoint of the mean resumes exactly
     parts = make("list", ranks_per_learner=2)
     with parts[1][0].checkpointing(sys.argv[1], every=100):
         resumed = train(*parts, until=until)

@@ -23,8 +23,10 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import topology
+from tests.support.forms import IS_LONG
 
 REPLICAS, STEPS = 2, 4
+LAYERS = 2 if IS_LONG else 1
 OPTIMIZERS = {
     "momentum": lambda weights: torch.optim.SGD(weights, lr=0.05, momentum=0.9, weight_decay=1e-3),
     "adamw": lambda weights: torch.optim.AdamW(weights, lr=0.01),
@@ -37,7 +39,9 @@ class Transformer(nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.embedding = nn.Embedding(11, 6)
-        self.blocks = nn.ModuleList(nn.TransformerEncoderLayer(6, 2, 9, dropout=0, batch_first=True) for _ in range(2))
+        self.blocks = nn.ModuleList(
+            nn.TransformerEncoderLayer(6, 2, 9, dropout=0, batch_first=True) for _ in range(LAYERS)
+        )
         self.norm = nn.LayerNorm(6)
         self.head = nn.Linear(6, 11, bias=False)
         self.head.weight = self.embedding.weight
@@ -103,7 +107,7 @@ replica, rank = mesh.get_local_rank("replicate"), dist.get_rank()
 
 LAZILY = {"local_steps": 2, "mixing_strength": 0.5}
 CASES = ("matching", "momentum", LAZILY), ("ring", "momentum", {}), ("complete", "momentum", {}), ("ring", "adamw", {})
-for name, kind, options in CASES:
+for name, kind, options in CASES if IS_LONG else CASES[:1]:
     model = sharded(mesh["shard"])
     inner = OPTIMIZERS[kind]([p for p in model.parameters() if p.requires_grad])
     optimizer = dpsgd.DecentralizedOptimizer(inner, model, topology=name, seed=3, mesh=mesh["replicate"], **options)

@@ -283,7 +283,7 @@ def assert_equal(one: Path, other: Path, step: int, learners: int) -> None:
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("kind", [slow(kind) if kind == "dpsgd-compressed" else kind for kind in KINDS])
+@pytest.mark.parametrize("kind", [slow(kind) if kind in ("dpsgd-compressed", "ssgd") else kind for kind in KINDS])
 def test_a_run_killed_at_a_random_step_goes_on_bit_for_bit(mpirun, tmp_path, kind):
     step, rank = random.randrange(9, 30), random.randrange(2)
     print(f"learner {rank} is killed in step {step}")

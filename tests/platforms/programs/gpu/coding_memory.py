@@ -9,6 +9,7 @@ from horovod_dpsgd.gossip.codecs.codec import CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Matching
+from tests.support.forms import IS_LONG
 
 
 def reserved(dtype: torch.dtype, layers: int) -> float:
@@ -33,4 +34,4 @@ torch.fft.fft = torch.fft.ifft = lambda rows, **_: rows.clone()  # cuFFT does no
 pending.comes_first = lambda *_: False  # it would compare gigabytes of zeros on the host
 with mock.patch.object(pending, "can_average", return_value=True):  # messages have no values here
     # Batches are rounded down to powers of two, and are largest for a model of this size
-    print(*(reserved(dtype, 20) for dtype in (torch.float32, torch.bfloat16)))
+    print(*(reserved(dtype, 20) for dtype in (torch.bfloat16, torch.float32)[: 1 + IS_LONG]))

@@ -14,8 +14,9 @@ from torch import nn
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import algorithms
 from horovod_dpsgd.job.learners import Learners
+from tests.support.forms import IS_LONG
 
-WIDTH, WARM_UP, STEPS = 768, 4, 20
+WIDTH, WARM_UP, STEPS = 768, 4, 20 if IS_LONG else 10
 MATRICES = [(WIDTH, 3 * WIDTH), (WIDTH, WIDTH), (WIDTH, 4 * WIDTH), (4 * WIDTH, WIDTH)]
 LAYER = [*MATRICES, *((columns,) for _, columns in MATRICES), *[(WIDTH,)] * 4]
 SHAPES = [(50257, WIDTH), (1024, WIDTH), *LAYER * 12, (WIDTH,), (WIDTH,)]
