@@ -18,12 +18,12 @@ class Once:
         self._limit = limit
         self._shown: set[Hashable] = set()
 
-    def __call__(self, message: str, *arguments: object, subject: Hashable = None) -> None:
+    def __call__(self, message: str, *arguments: object, subject: Hashable = None, **options: object) -> None:
         """Show a message, unless it has been shown for this `subject`, whatever its `arguments` were."""
         key = (message, subject)
         if key not in self._shown and len(self._shown) < self._limit:
             self._shown.add(key)
-            self._show(message, *arguments)
+            self._show(message, *arguments, **options)
 
     def forget(self) -> None:
         self._shown.clear()

@@ -81,7 +81,7 @@ def test_a_step_sends_its_share_of_the_bytes_and_not_much_less(ratio, name, part
 
 
 @pytest.mark.parametrize(
-    ("name", "size"), [("matching", 4), ("matching", 3), ("ring", 4), ("exponential", 4), ("doubling", 4)]
+    ("name", "size"), [slow("matching", 4), ("matching", 3), ("ring", 4), slow("exponential", 4), ("doubling", 4)]
 )
 @pytest.mark.parametrize("distance", [1e-4, 10])
 @pytest.mark.costly
