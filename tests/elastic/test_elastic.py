@@ -53,7 +53,7 @@ def test_the_others_go_on_wherever_learners_die(job, soak):
     before = pids(job.until_together(0, 1, 2, 3))
     more = ["0.forward", "1.backward", "3.update", "1.forward 2.forward", "0.forward 1.forward 2.forward"]
     for orders in [
-        *(more if soak else ()),
+        *(more if soak else ()),  # then each learner dies alone, and so does the one with the rendezvous port
         "2.weights", "0.mean",
         "3.request 3.forward",  # its successor dies while it joins
         "any.reply 1.forward",  # who hands the weights over dies in the middle
@@ -116,7 +116,7 @@ def test_deaths_leave_nothing_behind(job, soak):
 
     job.start("--learners", 3, "--silence", 2 if soak else 10)
     job.until_together(0, 1, 2)
-    before, after = held_after(10 if soak else 2), held_after(200 if soak else 2)
+    before, after = held_after(10 if soak else 2), held_after(200 if soak else 4)
     print(before, after)
     assert after["pid"] == before["pid"]
     assert after["threads"] <= before["threads"] + 1 and after["files"] <= before["files"] + 1  # the rendezvous port

@@ -7,7 +7,7 @@ pytestmark = pytest.mark.mpi
 
 
 @pytest.mark.parametrize("nodes", ["0", "001", slow("000"), slow("0011"), slow("012"), slow("0000"), slow("00122")])
-def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes, soak):
+def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes):
     assert "kept" in mpirun(len(nodes), find_program("mixing_keeps_the_mean.py"), "--nodes", nodes).stdout
 
 

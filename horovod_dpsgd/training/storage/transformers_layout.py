@@ -40,10 +40,9 @@ def with_older_rope_keys(config: dict[str, Any]) -> dict[str, Any]:
     rope = config.get("rope_parameters") or {}
     if "rope_theta" not in rope:  # models with one for each type of layer have keys of their own
         return config
-    is_scaled = rope.get("rope_type", "default") != "default"
-    older = (
-        {"rope_theta": rope["rope_theta"], "rope_scaling": rope} if is_scaled else {"rope_theta": rope["rope_theta"]}
-    )
+    older = {"rope_theta": rope["rope_theta"]}
+    if rope.get("rope_type", "default") != "default":
+        older["rope_scaling"] = rope
     return {key: value for key, value in config.items() if key != "rope_scaling"} | older
 
 

@@ -32,6 +32,7 @@ def reserved(dtype: torch.dtype, layers: int) -> float:
 
 torch.fft.fft = torch.fft.ifft = lambda rows, **_: rows.clone()  # cuFFT does not run on the stand-in
 pending.comes_first = lambda *_: False  # it would compare gigabytes of zeros on the host
+dtypes = (torch.bfloat16, torch.float32) if IS_LONG else (torch.bfloat16,)
 with mock.patch.object(pending, "can_average", return_value=True):  # messages have no values here
     # Batches are rounded down to powers of two, and are largest for a model of this size
-    print(*(reserved(dtype, 20) for dtype in (torch.bfloat16, torch.float32)[: 1 + IS_LONG]))
+    print(*(reserved(dtype, 20) for dtype in dtypes))
