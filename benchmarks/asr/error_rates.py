@@ -1,4 +1,9 @@
-"""Count the word and character errors of a transcript, as jiwer's `wer` and `cer` do for the normalized texts."""
+"""Count the word and character errors of a transcript, as jiwer's `wer` and `cer` do for the normalized texts.
+
+Normalized texts are in lower case and in Unicode form NFC. Punctuation becomes a space, except for an apostrophe inside
+a word. Digits, symbols and combining marks are kept. In languages that are written without spaces, all spaces are
+removed, so a sentence counts as one word.
+"""
 
 import re
 import unicodedata

@@ -1,4 +1,9 @@
-"""Recognize the phones of recordings and of prepared utterances."""
+"""Recognize the phones of recordings and of prepared utterances.
+
+A model that was trained on the output of `prepare asr audio` is decoded by Viterbi search, with a phone bigram of the
+training transcripts. `predict` cuts each file at its pauses, and normalizes the remaining audio as if it came from one
+speaker. If a run has not stored the bigram, it is read from the training data.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,8 @@
-"""Find the inputs of `predict` in files, folders and tables. Each is either yielded, or reported as skipped."""
+"""Find the inputs of `predict` in files, folders and tables. Each is either yielded, or reported as skipped.
+
+In a folder, earlier outputs of `predict` are skipped, and so are text files and tables next to images or recordings.
+`predict` fails if no input is usable, or if a table is so damaged that the remaining rows cannot be counted.
+"""
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence

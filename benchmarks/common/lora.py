@@ -1,6 +1,11 @@
 """LoRA (Hu et al. 2021, arXiv 2106.09685), by the peft library: the weights are frozen, and adapters are trained.
 
 Learners exchange only what is trained. peft is imported only for such models.
+
+The run reports layers that adapters cannot affect, such as Swin's attention.
+
+A run refuses to start if a target matches nothing, or if the new adapters change the model's logits (not checked for
+text classifiers).
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""A user's own network, which a recipe names as `model: FILE.py:NAME`. See docs/own-models.md."""
+"""A user's own network, which a recipe names as `model: FILE.py:NAME`. See docs/own-models.md.
+
+An exported model shares no modules with other exports or with the script that loads it. Inside its public methods, such
+as `generate`, `self(inputs)` returns the original output of `forward`. A process that has run `usage.py` can load a
+file of `torch.save(model)`, and can pass the model to workers that it starts afterwards, also by `spawn`.
+"""
 
 import inspect
 import shlex

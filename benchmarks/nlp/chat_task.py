@@ -1,4 +1,8 @@
-"""Supply the data and loss for supervised fine-tuning on conversations."""
+"""Supply the data and loss for supervised fine-tuning on conversations.
+
+Logits are computed only for the answers, a few at a time. Models that scale their logits, such as Granite, compute all
+of them at once.
+"""
 
 import math
 import zlib

@@ -1,6 +1,9 @@
 """The files that an exported language model or text classifier needs, and the code that loads it.
 
 These implement `Task.save_config` and `Task.loading_code`.
+
+A language model's `generation_config.json` lists the tokens at which `predict` stops: the model's own end tokens, the
+tokenizer's, and after training on conversations the one that closes an answer.
 """
 
 import shutil

@@ -1,6 +1,8 @@
 """Sort the texts of a batch into groups of similar length, so that a model computes little padding.
 
 Texts are never joined into one row: recurrent models, and those that take no positions, would mix them up.
+
+Texts that the tokenizer pads on the left keep their padding.
 """
 
 import numpy as np

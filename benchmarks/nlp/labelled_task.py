@@ -1,4 +1,8 @@
-"""Supply labelled texts, such as reviews, for classification by a pretrained encoder."""
+"""Supply labelled texts, such as reviews, for classification by a pretrained encoder.
+
+A held-out part of the training split does not depend on the seed, and keeps duplicate texts together. RoBERTa and
+similar models take two tokens fewer than their `max_position_embeddings`.
+"""
 
 import zlib
 from pathlib import Path

@@ -4,6 +4,11 @@
     x_j      <- x_j - alpha grad L_j(w_j)        w_j: the value of x_j when the computation of the gradient began
 
 No learner waits for another's step, so a slow learner does not slow the others down.
+
+With `compression="auto"`, a message holds all weights in full precision, all in bfloat16, or a share at four bits each.
+A request that is too large for a step would wait in a queue, and then be averaged with newer weights. That preserves
+the mean, but raises the loss of both partners. Under MPI, messages are encoded on the CPU, and the learners of one host
+average exact weights in shared memory.
 """
 
 from collections import Counter

@@ -7,6 +7,9 @@ on each rank, which is what makes DPSGD stable at large learning rates. results/
 Adam has no such stability to lose. It needs fewer steps with fewer learners, so each host should be one learner.
 That makes `backward()` collective among a host's ranks, so only the training programs choose it by themselves (see
 `training.config.topology_choice`). A script gets a hint.
+
+In a script, "auto" is "matching" in an elastic job, and with `compression`, `asynchronous`, `outer_lr`, `mesh` or
+several `ranks_per_learner`. Its choice never depends on timing.
 """
 
 import logging

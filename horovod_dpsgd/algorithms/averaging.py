@@ -1,4 +1,9 @@
-"""Average a model over all learners, to evaluate or save the mean, and measure how far the learners are from it."""
+"""Average a model over all learners, to evaluate or save the mean, and measure how far the learners are from it.
+
+A compressed mean keeps these exact: zeros, masks of `-inf`, tensors that are equal on all learners, BatchNorm
+statistics, float64 models, and small models and tensors. With `compression="auto"`, a large model is sent uncompressed
+if all links are faster than the encoder, which handles about 200 MB/s.
+"""
 
 import functools
 import logging

@@ -1,4 +1,8 @@
-"""Broadcast a module's buffers among the ranks of a learner, when DistributedDataParallel (DDP) would."""
+"""Broadcast a module's buffers among the ranks of a learner, when DistributedDataParallel (DDP) would.
+
+That is before a training pass, and on entering `averaged()`. Trainer and accelerate broadcast after the last backward
+pass instead. Only buffers of the state dict are sent, without BatchNorm's statistics.
+"""
 
 import torch
 from torch import Tensor, nn

@@ -6,6 +6,8 @@
 
 So a learner sends one model per step, and all its ranks hold the same weights and optimizer state. For everything but
 the exchange, such as the mean of the weights and checkpoints, each rank counts as a learner of its own.
+
+Gathering the averaged parts does not overlap with the computation, and `averaged()` goes through host memory.
 """
 
 import math

@@ -3,6 +3,9 @@
 The training loop does not wrap its model in DDP for that. DDP reorders its buckets after the first step of a process,
 so a resumed run would round differently. It also hides the model's attributes from a task, and keeps a second copy of
 the gradients.
+
+A parameter that gets no gradient delays the buckets of all earlier layers until the pass has ended. So does
+`--compile`, whose gradients arrive all at once.
 """
 
 from collections import deque

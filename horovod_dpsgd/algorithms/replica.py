@@ -8,6 +8,9 @@ that have the same part in other learners. That is so in fixed groups and in ela
 | `Replica` | one | all weights |
 | `multi_rank.Replicated` | have equal weights, as under DDP | one of k rows, which it then gives to the others |
 | `script.state.sharded.Sharded` | have different shards, as under FSDP2 | its shards |
+
+An elastic learner of several ranks also needs a process for its store, 4 MB of shared memory per rank, and without
+sharding one more NCCL communicator.
 """
 
 from collections.abc import Callable, Sequence

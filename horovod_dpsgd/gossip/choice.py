@@ -1,4 +1,8 @@
-"""Choose the exchange for a topology."""
+"""Choose the exchange for a topology.
+
+Under MPI, two-sided messages are used with AD-PSGD, with a custom `Topology`, without shared memory, and if some host
+cannot create the window. `complete` is one-sided only on two hosts of equal size.
+"""
 
 from contextlib import suppress
 

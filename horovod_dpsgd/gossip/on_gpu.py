@@ -2,6 +2,10 @@
 
 On a CPU small blocks keep the weights in the cache. On a GPU every block costs launches, so whole flat buffers are
 combined in place, and blocks only bound the size of what has to be copied.
+
+The copies to and from host memory overlap with the computation, except with AD-PSGD, and where `complete` is an
+all-reduce. A partner on the same host gets the weights only when this learner has queued all kernels of the step, so a
+straggler delays it more than on CPUs.
 """
 
 import torch

@@ -1,4 +1,8 @@
-"""Wrap the optimizer of an unchanged DistributedDataParallel (DDP) script, which continues calling the plain one."""
+"""Wrap the optimizer of an unchanged DistributedDataParallel (DDP) script, which continues calling the plain one.
+
+The wrapper has the topology `matching`. DDP's `join()`, a patched `optimizer.step` and optimizers such as ZeRO are
+refused.
+"""
 
 import functools
 from collections.abc import Iterable

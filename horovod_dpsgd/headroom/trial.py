@@ -2,6 +2,10 @@
 
 A trial begins with the script's first `DecentralizedOptimizer`. In a script without one it adopts each optimizer of a
 model under DistributedDataParallel (DDP), after its first update: by then both exist, and checkpoints are loaded.
+
+Schedulers see the original learning rates. The loss is the value on which `backward()` is called, averaged over the
+ranks and without `GradScaler`'s factor. Under DPSGD, each learner uses its own weights. Seeds change the order of
+`DistributedSampler` and PyTorch's random numbers, but not the initial weights.
 """
 
 from __future__ import annotations

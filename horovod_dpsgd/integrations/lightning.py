@@ -5,6 +5,8 @@
     trainer = Trainer(strategy=DecentralizedStrategy(rescale_updates=True))
 
 As always with Lightning, the data is divided among the learners, and learner 0 writes the files.
+
+If both packages are imported, the one whose `LightningModule` the script has subclassed is used.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 Under DDP a step's loss is divided by the tokens of all ranks. If each learner divided by its own, a token would weigh
 more in a batch that has few, and a chat model would learn to prefer short answers.
+
+So the loss is divided by a running mean of the learner's token count, or on a single learner by the count itself.
+`max_grad_norm` is multiplied by the square root of the count divided by that mean, and the logged loss is a mean per
+token. Neither is corrected if the script's loss calls `num_items_in_batch.item()`.
 """
 
 import json

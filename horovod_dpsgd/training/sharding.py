@@ -4,6 +4,9 @@ Under DPSGD each learner has a mesh of its own, and every rank gossips its shard
 learners. Under SSGD one mesh spans all learners, and FSDP2 also all-reduces between them: hybrid sharding.
 
 This module loads much of PyTorch, so only sharded runs import it.
+
+The steps equal those of an unsharded run with `ranks_per_learner=host`, up to rounding. With a numeric `compression`,
+the weights take their turns in a different order, so the runs differ slightly.
 """
 
 from collections.abc import Iterator, Sequence

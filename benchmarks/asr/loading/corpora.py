@@ -1,4 +1,9 @@
-"""Find the splits of a speech corpus in any of the `layouts`, and choose the held-out part."""
+"""Find the splits of a speech corpus in any of the `layouts`, and choose the held-out part.
+
+A transcribed test split beside the held-out one is prepared too, and has no effect on training. `--heldout` counts as
+the test split if its name says so, and otherwise as the validation split. If speakers of the training split are held
+out instead, copies of their recordings are left out of training.
+"""
 
 import zlib
 from collections import Counter

@@ -7,6 +7,9 @@ A part is a folder with these files (names can be chosen, and may be paths to ot
     cmvn.scp ...        per speaker (or utterance), Kaldi's CMVN statistics; or a file with one matrix for all
     ivectors.scp        per utterance or speaker: one vector; or per utterance a matrix, a row for every 10 frames
     pdf.ark             per utterance T pdf-ids: ali-to-pdf final.mdl ark:"gunzip -c ali.*.gz|" ark:pdf.ark
+
+With 40 FMLLR, 3 x 40 log-mel and 100 i-vector features, a frame has 260 values. The paper does not give this number,
+but it matches the 216 GB that it reports for SWB-2000.
 """
 
 from __future__ import annotations

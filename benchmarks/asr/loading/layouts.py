@@ -10,6 +10,8 @@ Speech Commands     as torchaudio keeps it: WORD/SPEAKER_nohash_N.wav, testing_l
                     the words in a folder audio, as on Kaggle
 Transcripts         NAME.txt or NAME.lab beside each recording
 Manifests           the rows that `common.manifests` has read
+
+Paths in `wav.scp` are relative to its folder, to a folder above it, or to the working directory.
 """
 
 import os

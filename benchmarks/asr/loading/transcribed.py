@@ -1,4 +1,12 @@
-"""Choose the recordings that Whisper trains on and is scored on, record them, and find exactly those again."""
+"""Choose the recordings that Whisper trains on and is scored on, record them, and find exactly those again.
+
+If a run began without PyAV, the recordings that need it stay unread, so that its scores remain comparable. Other
+held-out recordings that have become readable are scored, with a warning.
+
+Training takes recordings of up to 30 seconds with up to 443 tokens. One without a transcript, or with more than
+1,000,000 characters, is not scored either. If only a file's header is intact, the warning comes when it is decoded. A
+rank holds only the names and transcripts, about 1.5 KB per recording.
+"""
 
 import os
 import re

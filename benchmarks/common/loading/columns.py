@@ -1,4 +1,8 @@
-"""Decide which columns of a manifest hold the file, the label and so on: by name, by number or by content."""
+"""Decide which columns of a manifest hold the file, the label and so on: by name, by number or by content.
+
+A table without a header is read if exactly one column names the files, and the label or text is unambiguous. If several
+columns spell the same transcript differently, the one with the fewest digits is used.
+"""
 
 import os
 import re

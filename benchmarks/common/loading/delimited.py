@@ -1,4 +1,8 @@
-"""Find the header, the separator and the quoting of a CSV or TSV file, and split its lines into rows."""
+"""Find the header, the separator and the quoting of a CSV or TSV file, and split its lines into rows.
+
+Byte order marks, title lines above the header, and line breaks in quoted fields are accepted. A TSV file may quote its
+fields as CSV does, or not at all. A row with too many fields or an unclosed quote is an error.
+"""
 
 import csv
 import re

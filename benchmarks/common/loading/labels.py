@@ -1,4 +1,9 @@
-"""Turn the labels in a file into classes, and reject or warn about labels that are probably not classes."""
+"""Turn the labels in a file into classes, and reject or warn about labels that are probably not classes.
+
+Empty cells, `NaN`, `<NA>` and Excel's errors mean no label. `1` and `1.0` are one class, as are `TRUE` and `true`.
+Lists, and more than ten real-valued scores, are refused. These become classes with a warning: `None` or `?`, `pos`
+beside `positive`, words among numbers, up to ten scores, and very rare labels.
+"""
 
 import re
 import unicodedata

@@ -1,4 +1,8 @@
-"""Keep the samples that earlier runs were trained on out of the held-out part of a run that starts from them."""
+"""Keep the samples that earlier runs were trained on out of the held-out part of a run that starts from them.
+
+The held-out 10 % is chosen among the remaining samples, excluding duplicates of earlier training samples and members of
+their groups. If a validation split contains such samples, they are moved to the training data, with a warning.
+"""
 
 import os
 

@@ -1,4 +1,10 @@
-"""Small copies of large photos, so that each photo is decoded only once."""
+"""Small copies of large photos, so that each photo is decoded only once.
+
+The size is limited because a home folder often has a quota. Without room, a run warns and continues. A cache that
+exceeds the quota is emptied, and stays off until its folder is deleted. A changed photo is downscaled again.
+
+At 224 pixels the copy of a JPEG takes about 0.25 MB, and that of a PNG about 2 MB.
+"""
 
 import errno
 import math

@@ -1,4 +1,9 @@
-"""Score a language model or a chat model, and let it continue or answer prompts."""
+"""Score a language model or a chat model, and let it continue or answer prompts.
+
+`bits_per_byte` is the summed loss divided by the number of UTF-8 bytes in the scored tokens. In text, every token of a
+complete block is scored except the first. In chats, the answers are scored, and special tokens count as zero bytes. If
+a tokenizer is lossy, as BERT's is, the bytes of the decoded tokens are counted.
+"""
 
 import math
 from collections.abc import Iterator

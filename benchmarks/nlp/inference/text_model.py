@@ -1,4 +1,9 @@
-"""The parts of inference that language models and text classifiers share."""
+"""The parts of inference that language models and text classifiers share.
+
+`evaluate` recognizes a training sample only if it is an exact copy. For a language or chat model, it compares the first
+200,000 samples, and a block of text matches only if it was cut at the same place. It does not check a classifier that
+was trained on passages of running text.
+"""
 
 import filecmp
 from collections.abc import Callable

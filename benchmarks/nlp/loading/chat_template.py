@@ -2,6 +2,8 @@
 
 Few templates declare either. So a conversation is rendered again with marks in its messages, which are then looked up.
 Most templates only copy the contents into a frame that depends on the roles. These renderings then fill a cached frame.
+
+A template that inserts the date always gets 26 July 2024.
 """
 
 import json

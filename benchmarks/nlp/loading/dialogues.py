@@ -1,4 +1,8 @@
-"""Turn conversations, and prompts with answers, into the text that a language model is trained on."""
+"""Turn conversations, and prompts with answers, into the text that a language model is trained on.
+
+Without a chat template, a sample is the prompt, the answer and the end-of-sequence token. A line break separates the
+first two, unless white space already does. A conversation is skipped if the template drops a tool call of it.
+"""
 
 import re
 from collections.abc import Iterator, Sequence

@@ -1,4 +1,7 @@
-"""Read texts with class labels: rows of a table, the files in train/CLASS/, or the lines of train/CLASS.txt."""
+"""Read texts with class labels: rows of a table, the files in train/CLASS/, or the lines of train/CLASS.txt.
+
+In `train/`, README files and names in capitals such as `LICENSE.txt` are left out.
+"""
 
 import re
 import shlex

@@ -1,4 +1,13 @@
-"""Find the files of a text's training, validation and test part in a folder, in the layouts that `corpora` names."""
+"""Find the files of a text's training, validation and test part in a folder, in the layouts that `corpora` names.
+
+If no file has a usual name, other names of splits such as `eval` are accepted, provided that this is the file's whole
+name and that it has the format of the training text. Of `holdout` and `test`, the latter is held out. The text may be
+in a subfolder if there is no other text.
+
+Lists of URLs, README files and copies of the text are skipped and reported. Shards of two uploads in one folder
+(`-of-00001` and `-of-00002`) are refused, because each set has the whole text. A file of numbers or single letters gets
+a warning. If `train.txt.raw` lies beside it, as for enwik8 and text8, that file is read instead.
+"""
 
 import filecmp
 import json

@@ -1,6 +1,9 @@
 """Tokenize text by the `tokenizers` library, with an existing tokenizer or one trained on the text.
 
 The library is imported only when there is text to tokenize. Learners that find the tokens in the cache do not need it.
+
+BERT's tokenizer drops line breaks. For a model that is trained from scratch, such a tokenizer is changed to read them
+as `[SEP]`, and WikiText's `<unk>` as `[UNK]`, as in the paper's tutorial. The export has the changed tokenizer.
 """
 
 from __future__ import annotations

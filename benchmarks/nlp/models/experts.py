@@ -2,6 +2,10 @@
 
 Without that loss, a router may come to use only a few experts. Models of transformers compute it, but add it only to
 the loss that they compute themselves, from `labels`.
+
+`output_router_logits=true`, as an option or in the model's configuration, adds the loss with the model's own
+coefficient. It is computed over each micro-batch without the padding, so conversations are then not grouped by length.
+The export has `output_router_logits` off, since `generate` does not need it.
 """
 
 import re

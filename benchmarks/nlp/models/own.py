@@ -1,4 +1,8 @@
-"""A user's own language model: logits [B, T, vocabulary] from tokens [B, T]."""
+"""A user's own language model: logits [B, T, vocabulary] from tokens [B, T].
+
+nanoGPT gets dummy `targets`, so that it returns logits for all positions. If there are more logits than tokens,
+training makes the spare ones unlikely, and evaluation and `predict` leave them out.
+"""
 
 import inspect
 from typing import Any

@@ -1,4 +1,9 @@
-"""Let each class start from the row that a pretrained classifier has for it, wherever that row is."""
+"""Let each class start from the row that a pretrained classifier has for it, wherever that row is.
+
+Classes are matched by name. Case and separators do not matter, and `neg` matches `NEGATIVE`. If no name matches, the
+labels 0, 1, 2, ... stand for the outputs with these numbers. Failing that, a head with the right number of outputs is
+kept as it is, with a warning, and any other head is replaced.
+"""
 
 import re
 from collections.abc import Callable, Sequence

@@ -1,4 +1,11 @@
-"""Choose each tensor's factor, and apply it to an optimizer's step."""
+"""Choose each tensor's factor, and apply it to an optimizer's step.
+
+If a loaded state lacks the estimates, or had a different number of learners, its moments stay valid, and the factors
+are estimated again within 15 steps.
+
+n is the number of learners that are training. Without a numeric `compression` it is divided by `local_steps`, because
+learners drift apart between two averages, and longer steps make them drift further.
+"""
 
 import logging
 import math

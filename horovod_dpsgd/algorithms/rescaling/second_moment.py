@@ -1,4 +1,8 @@
-"""Give Adam's second moment as many samples as under DDP: by a longer `horizon`, and by partners' `profiles`."""
+"""Give Adam's second moment as many samples as under DDP: by a longer `horizon`, and by partners' `profiles`.
+
+RAdam gets only the profiles. So does Adam with 16-bit moments, tensor `betas`, or state tensors that each step
+replaces, as offloading does. With `amsgrad` or `mix_moments` it gets neither.
+"""
 
 from typing import Any
 

@@ -10,6 +10,9 @@ A steady update keeps its length, and weight decay is left as it is. This is qua
 2019, arXiv 1810.06801) on top of Adam's. u is computed from Adam's moments and never from the weights. So no jump of
 the weights can enter v, whether it comes from a load, a mask, a join or an average. Adam's momentum changes
 slowly, so it is enough to compute u in every fourth step.
+
+A weight whose `grad` is `None`, or whose learning rate is zero, neither moves nor builds up momentum. A learner that
+joins over a slow link starts with v = 0.
 """
 
 from collections.abc import Iterator, Sequence

@@ -12,6 +12,10 @@ The prediction is wrong where the loss is so curved that learners turn around wi
 pushes them apart, which makes their next updates larger. So the prediction may only be a small part of the distance
 that the pair had at its last exchanges, and fades out beyond that. It also fades where updates are large without
 separating the learners, as when weight decay shrinks a large constant.
+
+Only optimizers with `betas` are extrapolated. SGD is not, because its updates are unbounded, and neither is Muon. Below
+a compression of about 24 it also takes the topology `doubling`. An asynchronous job extrapolates only if it is elastic,
+has a number as its `compression` and no `local_steps`, and only over links that carry a message within a step.
 """
 
 from collections.abc import Callable

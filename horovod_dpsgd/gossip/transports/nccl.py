@@ -2,6 +2,9 @@
 
 Only the weights go through NCCL. The learning rate still travels by gloo: reading it from the GPU would make the host
 wait, and gloo notices at once when a partner has ended.
+
+The library does not set NCCL_LAUNCH_ORDER_IMPLICIT, because it applies to the whole process, and before CUDA 12.3 it
+keeps operations from overlapping.
 """
 
 from typing import cast

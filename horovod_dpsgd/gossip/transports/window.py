@@ -3,6 +3,10 @@
 Every learner has a few int64 counters and some areas of weights, whose meaning the exchanges define:
 
     [ counters | ... ] [ area 0 ] [ area 1 ] ...        a page of int64, then the weights' dtype
+
+The memory is freed even after SIGKILL, and other users cannot read it. Without MPI, half of the free space is left to
+DataLoader workers, and two torchrun agents on one machine count as two hosts. Sending messages instead gives bitwise
+the same results, except that `hierarchical` rounds differently.
 """
 
 import warnings

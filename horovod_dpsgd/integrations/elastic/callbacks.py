@@ -1,6 +1,9 @@
 """Adapt Trainer's callbacks to an elastic job.
 
 They expect one main process, but here that role passes between learners.
+
+Trainer's progress bar, `report_to` and callbacks with `on_log` get `on_train_begin` once more on the successor. Other
+callbacks that define `on_train_begin` keep the `state.is_world_process_zero` that they saw there.
 """
 
 import copy

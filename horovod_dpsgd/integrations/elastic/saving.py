@@ -1,4 +1,8 @@
-"""Save the folders of accelerate and Trainer in an elastic job, whose learners may die at any time."""
+"""Save the folders of accelerate and Trainer in an elastic job, whose learners may die at any time.
+
+The files of an existing target are replaced one by one, and `total_limit` applies afterwards. If folders cannot be
+renamed, as with gcsfuse, `.NAME.incomplete` marks an unfinished one.
+"""
 
 import glob
 import json

@@ -15,6 +15,12 @@ the job's port does, which is why the secret must be long.
 
 A man in the middle can forward the terms, but cannot take part in TLS. The client accepts only the certificate that
 was signed. The listener accepts only a signed greeting, which the client sends to nobody but that certificate's owner.
+
+A connection within a host is not encrypted. To count as such, both ends must have the same kernel boot ID, and must see
+the same IP address and the same two ports. A connection through a tunnel fails this test.
+
+A connection without the secret occupies up to 70 kB, for at most 10 s. A learner keeps at most 128 of them, and drops
+the oldest.
 """
 
 import hmac

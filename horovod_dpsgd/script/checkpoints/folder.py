@@ -4,6 +4,9 @@ A file's name holds the number of batches trained on (`Progress.batches`). The h
 deletes only lower ones. So no lock is needed, and a writer that was suspended or cut off can do no harm.
 
 A checkpoint is either one file with the mean, or `local_files`, which the next mean replaces.
+
+A checkpoint is never replaced by weights that are not finite or have been trained less. Writing needs an atomic rename,
+which Mountpoint for S3 offers only on S3 Express.
 """
 
 import logging

@@ -1,6 +1,9 @@
 """Local checkpoints: one file for each learner, with its own weights, which it writes without the network.
 
 A file holds a checkpoint of `checkpointing()`, or under a framework only the optimizer's state dict.
+
+Each learner resumes from its own file. If that is missing, or the folder has files from more learners than
+`--min-learners`, it takes the mean of the folder's files. If there are none, it gets another learner's state.
 """
 
 import re

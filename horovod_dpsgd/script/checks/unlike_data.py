@@ -5,6 +5,9 @@ unlike data its gradients keep pulling it to one side, and the averages keep mov
 moves over windows of steps, and compares the directions of the sums. It reads a few hundred weights, and sends nothing.
 
 A random shard that a rank keeps for many epochs pulls as steadily as sorted data do, so no threshold tells them apart.
+
+The check needs a few hundred steps, and misses mild differences and ranks that move from one sorted file to the next.
+It is off with `asynchronous=True`, `slow_momentum`, `outer_lr`, and optimizers other than PyTorch's and our LAMB.
 """
 
 from collections.abc import Callable

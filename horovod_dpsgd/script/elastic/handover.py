@@ -2,6 +2,10 @@
 
 The receiver builds the same part of its own state, and describes those tensors in its request. The sender leaves out
 the ones that are equal. A `Download` is the receiver's side, and `answer` the sender's.
+
+If the state would take longer than about 20 steps to send, the new learner gets compressed weights, from up to four
+learners. With PyTorch's Adam, AdamW and SGD, its first five batches then only build the optimizer's state. Other
+optimizers' states are sent uncompressed.
 """
 
 import base64

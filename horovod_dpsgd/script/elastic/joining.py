@@ -10,6 +10,14 @@ updates nor gives weights, so it cannot set the job back or count progress twice
 
 Everything is fetched by `_fetch`. All ranks of a learner run this code together. What depends on other learners is
 decided inside `Leader.call`.
+
+Weights also become outdated if their learner is far behind when a partition ends, and those ahead finish or are lost
+before it has averaged with anyone.
+
+Outdated weights can serve as a checkpoint. For example, a learner is suspended at step 100. It wakes up when the others
+are at step 500, and they die before it can copy them. Its weights and its step counter both still belong to step 100,
+as in a checkpoint, so the job goes on from there. The learner exits instead if its counter has already jumped to 500,
+which can happen in an asynchronous job, or if another learner has started with a checkpoint later than step 100.
 """
 
 import copy

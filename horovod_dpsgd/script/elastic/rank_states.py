@@ -2,6 +2,9 @@
 
 Usually that is little. But a rank has its own shards and its own position in a stream, and it may have its own buffers,
 registered objects, or part of the optimizer's state. None of these is replaced by rank 0's.
+
+Rank k of a new learner gets them from rank k of another learner, or from a checkpoint if the number of ranks is
+unchanged.
 """
 
 from collections.abc import Iterator

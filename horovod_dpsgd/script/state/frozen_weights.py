@@ -1,4 +1,7 @@
-"""The model weights in the optimizer's state dict. A large frozen base is left out: the script loads it itself."""
+"""The model weights in the optimizer's state dict. A large frozen base is left out: the script loads it itself.
+
+Entries that exist only in the model or only in the saved state are skipped with a warning.
+"""
 
 from collections.abc import Callable, Collection
 from typing import Any

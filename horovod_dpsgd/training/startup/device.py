@@ -1,4 +1,8 @@
-"""Choose the device for training or inference: a GPU for each rank if a trial succeeds there, or else the CPU."""
+"""Choose the device for training or inference: a GPU for each rank if a trial succeeds there, or else the CPU.
+
+All ranks take the number of micro-batches that the smallest GPU needs, and the run stores it as `accumulate`. Resuming
+on smaller GPUs raises it. In an elastic job, each learner decides for itself.
+"""
 
 import gc
 import os

@@ -1,4 +1,11 @@
-"""Set and check the precision of kernels: the recipe keys `fast_kernels` (TF32, cuDNN's autotuner) and `amp`."""
+"""Set and check the precision of kernels: the recipe keys `fast_kernels` (TF32, cuDNN's autotuner) and `amp`.
+
+The averaging of weights and the diagnostics keep full precision. TF32 rounds in the same way in every run, but the
+autotuner may choose other kernels after a resume.
+
+`amp` does harm in three cases. GPUs before the A100 have no tensor cores for bfloat16. PyTorch 2.10 runs recurrent
+layers in float16 instead. And on a CPU without AVX-512, an LSTM has to do without oneDNN.
+"""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

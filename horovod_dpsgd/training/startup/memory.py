@@ -1,4 +1,7 @@
-"""Estimate the memory that a run needs for its weights, and say what to do if the GPUs or the hosts lack it."""
+"""Estimate the memory that a run needs for its weights, and say what to do if the GPUs or the hosts lack it.
+
+The size of a user's own network is not known in advance.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext

@@ -1,4 +1,9 @@
-"""Make sure that all ranks of a job train on the same samples, with the same labels and the same split."""
+"""Make sure that all ranks of a job train on the same samples, with the same labels and the same split.
+
+In a fixed group, a few files with different contents only give a warning. An elastic job takes its record from a host
+that resumes, or else from the host that started first. Text, chats and prepared speech are compared by a checksum. For
+speech it covers the input files and a sample of the frames.
+"""
 
 import zlib
 from functools import partial

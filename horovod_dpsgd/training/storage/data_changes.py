@@ -1,4 +1,8 @@
-"""Compare recorded samples with those that are present: on another host, after a pause, or in a newer version."""
+"""Compare recorded samples with those that are present: on another host, after a pause, or in a newer version.
+
+A file whose contents and label have both changed is left out. A resume checks only a sample of the files, and a resized
+or re-encoded image counts as another one.
+"""
 
 from __future__ import annotations
 

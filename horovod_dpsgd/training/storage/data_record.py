@@ -1,4 +1,7 @@
-"""Record the samples that a run found when it began. A resume and `evaluate` use them instead of searching again."""
+"""Record the samples that a run found when it began. A resume and `evaluate` use them instead of searching again.
+
+Samples are recognized by their contents, or by their paths if the run did not search for duplicates (`find_copies`).
+"""
 
 from __future__ import annotations
 

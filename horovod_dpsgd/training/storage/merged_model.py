@@ -2,6 +2,9 @@
 
 peft does the merging. The result is described by the same files as a run that has trained all weights, and is then
 exported like one.
+
+If the base's weights have changed since training, the run's copy in `frozen.pt` is used. The merge fails if there is
+none, or if it changes the logits of a short input.
 """
 
 from functools import partial

@@ -2,6 +2,8 @@
 
 When a run starts, its task writes everything but the weights to RUN/export. So exporting needs neither the data nor the
 base model.
+
+The base's own folder is refused as a target, and so is one with other weights that a server would read instead.
 """
 
 import filecmp

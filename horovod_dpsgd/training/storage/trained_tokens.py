@@ -1,6 +1,8 @@
 """The rows of embeddings that a LoRA adapter trains, by peft's `trainable_token_indices`.
 
 Which tokens these are depends on a run's data. So a run that starts from an earlier one may have more of them.
+
+To train even one row, peft copies the embedding matrix, and computes its whole gradient in each pass.
 """
 
 from dataclasses import replace

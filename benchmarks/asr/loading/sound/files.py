@@ -1,4 +1,7 @@
-"""Open an audio file, find its streams, and hand each to its decoder."""
+"""Open an audio file, find its streams, and hand each to its decoder.
+
+Channels are averaged, unless they cancel each other, which gives a warning. Playlists are not followed.
+"""
 
 import re
 from collections.abc import Iterator
