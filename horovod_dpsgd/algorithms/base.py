@@ -203,7 +203,6 @@ class Algorithm(ABC):
         ids = rank_local.unclaimed(self.model)
         if not ids or len(set(self.learners.gather(checksum(self.named_weights().values())))) == 1:
             return {}
-        rank_local.began_unequal.add(self.model)
         ids -= rank_local.find(self.model, self.learners, has_trained=False) | ddp.ignored(self.model)
         return {name: p for name, p in self.model.named_parameters() if id(p) in ids}
 

@@ -44,6 +44,7 @@ class BufferBroadcast:
         self._gradients = gradients
         self._around = around
         self._is_due = True
+        self._last_pass = -1
 
     def before_forward(self) -> None:
         """Broadcast, unless the last pass was inside `no_sync()`. One rank alone may evaluate."""
@@ -55,6 +56,9 @@ class BufferBroadcast:
 
     def after_backward(self) -> None:
         """Broadcast for the next pass, instead of `before_forward`. One rank alone may call a module without DDP."""
+        if self._last_pass == self._gradients.last_pass:  # this one went through another model
+            return
+        self._last_pass = self._gradients.last_pass
         if not self.module.training or self._gradients.is_paused or devices.is_capturing():
             return
         if self._gradients.synchronize(Phase.BUFFERS).phase == Phase.BUFFERS:

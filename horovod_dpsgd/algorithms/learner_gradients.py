@@ -77,6 +77,7 @@ class LearnerGradients:
     Attributes:
         group: The same ranks, for the gradients.
         is_paused: Whether this rank is inside `paused`.
+        last_pass: Identifies the last backward pass that has reached a parameter outside `paused`.
         passes_per_step: For each optimizer of a Horovod script, the backward pass from which on gradients are averaged.
             As under Horovod, a rank may have fewer passes, and then takes part when it synchronizes or steps.
     """
@@ -104,7 +105,8 @@ class LearnerGradients:
         self.passes_per_step: dict[Optimizer, int] = {}
         self._passes = Counter[Optimizer]()  # since its last step
         self._counts_passes = False  # it cannot if all gradients come from nested passes
-        self._pass = -1
+        self._versions: dict[Optimizer, list[int]] = {}  # of its gradients, after the last backward pass
+        self.last_pass = -1
         self._loss = 0.0
         if self.group is not self.group.on_host:  # NCCL warns of a communicator that is left open
             processes.at_orderly_exit(self.group.free)
@@ -116,6 +118,7 @@ class LearnerGradients:
     def remove(self, optimizer: Optimizer) -> None:
         del self._models[optimizer]
         self.passes_per_step.pop(optimizer, None)
+        self._versions.pop(optimizer, None)
         del self._passes[optimizer]
         self._counts_passes = False
         self._overlapped = None
@@ -209,8 +212,8 @@ class LearnerGradients:
         else:
             self._fresh.add(key)
             current = backward.current_pass()
-            if current != self._pass:
-                self._pass = current
+            if current != self.last_pass:
+                self.last_pass = current
                 backward.call_at_end(self._after_backward)
 
     def _after_backward(self) -> None:
@@ -230,6 +233,7 @@ class LearnerGradients:
             local = self._unaveraged(self._parameters()) - self._consumed
             if local:
                 self._sync(Phase.BACKWARD, local)
+        self._versions = {each: _gradient_versions(each) for each, passes in self.passes_per_step.items() if passes > 1}
 
     def _count_pass(self, fresh: set[int]) -> bool:
         """Count a backward pass that has reached these parameters, and return whether to average after it."""
@@ -259,6 +263,11 @@ class LearnerGradients:
             optimizer: The optimizer that this rank is about to step, if any.
             update: False if this rank wants to skip the update.
         """
+        if optimizer in self._versions:
+            has_changed_gradients = self._versions.pop(optimizer) != _gradient_versions(optimizer)
+            if has_changed_gradients and phase >= Phase.STEP:
+                # The script clips without `synchronize()`. So it needs the mean after any pass that may be its last
+                self.passes_per_step[optimizer] = 1
         local = self._unaveraged(parameters_of(optimizer)) if optimizer else set()
         status = self._sync(phase, local, optimizer, update)
         if optimizer and phase is Phase.UPDATE:
@@ -363,3 +372,8 @@ class LearnerGradients:
         """Wait for an operation among the learner's ranks. Stall messages use the ranks of the whole job."""
         job = self.ranks.whereabouts.of_job
         job.wait_for(done, lambda: f"rank {job.rank} waits for its learner's other ranks", self.ranks.stall_timeout)
+
+
+def _gradient_versions(optimizer: Optimizer) -> list[int]:
+    """Return how often each of its gradients has been changed in place."""
+    return [p.grad._version for p in parameters_of(optimizer) if p.grad is not None]

@@ -33,7 +33,6 @@ class _Unclaimed:
 
 _optimizers = WeakSet[torch.optim.Optimizer]()
 _of_model = WeakKeyDictionary[nn.Module, dict[int, _Unclaimed]]()
-began_unequal = WeakSet[nn.Module]()  # models whose shared weights the script had not broadcast itself
 
 
 def register(optimizer: torch.optim.Optimizer, model: nn.Module, left_alone: Iterable[Tensor]) -> None:

@@ -15,7 +15,7 @@ NEEDS = {
 @pytest.mark.mpi
 @pytest.mark.parametrize("hosts", [1, 2])
 @pytest.mark.parametrize("kind", NEEDS)
-def test_a_host_trains_like_the_unchanged_script(mpirun, torchrun, tmp_path, kind, hosts):
+def test_a_host_trains_like_the_unchanged_script(mpirun, torchrun, tmp_path, kind, hosts, soak):
     pytest.importorskip(NEEDS[kind])
     launch = mpirun if kind == "horovod" else torchrun
     done = launch(2 * hosts, find_program("host_as_learner.py"), kind, hosts, cwd=tmp_path)

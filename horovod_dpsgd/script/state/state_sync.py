@@ -228,8 +228,7 @@ class StateSync:
         has_kept = not differ or weights == first.weights
         if differ:
             algorithm.broadcast_weights()
-        is_new = not (first.weights_may_differ or first.loaded)
-        if differ or (is_new and algorithm.model in rank_local.began_unequal):
+        if not first.weights_may_differ:
             has_kept &= _broadcast_untrained(algorithm)
         if differ or shares_state:
             broadcast_state(algorithm)

@@ -24,6 +24,7 @@ import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms import learner_gradients
 from horovod_dpsgd.integrations import token_weights
 from horovod_dpsgd.system.processes import environment_rank
+from tests.support.forms import IS_LONG
 
 KIND, HOSTS = sys.argv[1], int(sys.argv[2])
 RANK = environment_rank()
@@ -142,13 +143,20 @@ def check_scripts_of_0_10_0():
         model = Centered().layers
         optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, backward_passes_per_step=2, **OPTIONS)
         if loads and RANK == 0:
-            model.load_state_dict(Centered().layers.state_dict())
+            model[0].load_state_dict(Centered().layers[0].state_dict())
         with optimizer.averaged():
             check_learner_agrees(model)
         for rows in batches(0):
             checkpoint(model, rows.requires_grad_(), use_reentrant=True).square().sum().backward()
         assert len(set(hvd.allgather_object(model[2].bias.grad.sum().item()))) == 1
         optimizer.step()
+        for passes in (2, 1):  # an epoch's last group is short
+            optimizer.zero_grad()
+            for rows in batches(1)[:passes]:
+                model(rows).square().sum().backward()
+            norm = torch.nn.utils.clip_grad_norm_(model[2].parameters(), 0.1)
+            assert len(set(hvd.allgather_object(norm.item()))) == 1
+            optimizer.step()
         optimizer.close()
 
 
@@ -175,6 +183,7 @@ def accelerate(options, folder, resumes):
             center = module.center.clone()
             module(rows)
             module.center.copy_(center)
+            accelerator.backward(torch.ones((), requires_grad=True))  # as for a probe that was not prepared
         accelerator.wait_for_everyone()
         if step + 1 == SAVED:
             accelerator.save_state(folder)
@@ -267,7 +276,7 @@ if KIND == "horovod":
     hvd.init()
 else:
     distributed.init_process_group("gloo")
-for number, script in enumerate(SCRIPTS[KIND]):
+for number, script in enumerate(SCRIPTS[KIND] if IS_LONG or HOSTS == 1 else SCRIPTS[KIND][:1]):
     converted = outcome(script, OPTIONS, Path(f"converted-{number}"))
     if HOSTS == 1:
         expected = outcome(script, {}, Path(f"unchanged-{number}"))
