@@ -28,6 +28,7 @@ from torch import Tensor
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
+from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.storage import (
     base_files,
     merged_model,
@@ -36,6 +37,7 @@ from horovod_dpsgd.training.storage import (
     safetensors_file,
     saved_model,
 )
+from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.storage.saved_model import SavedModel
 
 
@@ -84,9 +86,18 @@ def _find_base(saved: SavedModel, output: Path) -> dict[str, base_files.Part]:
     of_adapter = model_folder.adapter_config(saved.run).get("base_model_name_or_path")  # the user may have moved it
     sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
     folder = output.parent if output.match("model*.safetensors") else output
-    if folder.resolve() in sources and portable_files.has_weights(folder):
+    if folder.resolve() in sources and portable_files.has_weights(folder) and not _is_own_export(folder, saved.run):
         raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
     return base
+
+
+def _is_own_export(base: Path, run: Path) -> bool:
+    """Return whether the weights in a base's folder are an export, and the run has read only the configuration."""
+    if not (base / model_folder.USAGE).exists() or model_folder.adapter_config(run):
+        return False
+    keys, _ = recipe_file.read(run / CONFIG)
+    is_pretrained_by_default = keys["task"] in ("passages", "whisper")
+    return not keys.get("model_options", {}).get("pretrained", is_pretrained_by_default)
 
 
 def _is_single_file(output: Path) -> bool:

@@ -135,3 +135,19 @@ def test_the_runs_processor_and_the_users_licence_stay(base, learners, tmp_path)
     assert [(model / name).read_text() for name in ("LICENSE", "preprocessor_config.json")] == ["mine", '{"size": 384}']
     (base / "model.safetensors").unlink()  # as for a run from scratch, which reads only the configuration
     assert (exported(run, base) / "model.safetensors").exists()
+    with pytest.raises(SystemExit, match="2"):  # a pretrained run would need these weights
+        exported(run, base)
+    recipe = run / "config.yaml"
+    recipe.write_text(recipe.read_text().replace("pretrained: true", "pretrained: false"))
+    (base / "model.safetensors").write_text("older")
+    assert (exported(run, base) / "model.safetensors").read_bytes() == (model / "model.safetensors").read_bytes()
+
+
+@pytest.mark.parametrize("owner", ["run/export", "model"])
+def test_a_setting_that_the_bases_processor_lacks_stays(base, learners, tmp_path, owner):
+    (base / "preprocessor_config.json").write_text('{"size": 224}')
+    task = chat_task(base)
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    (tmp_path / "model").mkdir()
+    (tmp_path / owner / "preprocessor_config.json").write_text('{"size": 224, "do_rescale": false}')
+    assert "do_rescale" in (exported(run, tmp_path / "model") / "preprocessor_config.json").read_text()

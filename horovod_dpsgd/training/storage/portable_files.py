@@ -134,14 +134,22 @@ def _set_dtype(config: Keys, dtype: str | None, is_outermost: bool = True) -> No
 
 def _copy_beside_config(files: Path, base: Part, target: Path) -> None:
     kept = [MODEL_CONFIG, *(path.name for path in _matching(target, ("LICENSE*", "NOTICE*")))]  # the user's own
-    original = _processor_settings(base.folder)
-    if any(original.get(key, value) != value for key, value in _processor_settings(files).items()):
+    if _has_own_processor(files, base.folder, target):
         kept += [PROCESSOR_CONFIG, PREPROCESSOR_CONFIG]
     elif (base.folder / PREPROCESSOR_CONFIG).exists():  # transformers 5 saves that inside this one
         (target / PROCESSOR_CONFIG).unlink(missing_ok=True)
     for file in base.files():
         if file.name not in kept:
             copy_file(base.folder / file, target / file)
+
+
+def _has_own_processor(files: Path, base: Path, target: Path) -> bool:
+    """Return whether the run, or else the user, has put other settings than the base's into the target."""
+    own = _processor_settings(files) or _processor_settings(target)
+    original = _processor_settings(base)
+    if _model_type(base) == "whisper":  # its files leave out defaults that every run saves
+        original = own | original
+    return any(original.get(key) != value for key, value in own.items())
 
 
 def _processor_settings(folder: Path) -> Keys:
