@@ -19,6 +19,7 @@ from horovod_dpsgd.training.startup import random_state
 
 MAX_REPEATS = 5
 ENOUGH_SECONDS = 2.0
+MAX_COPIED = 2**22  # elements of a tensor in an attribute. A larger one is taken for the task's data
 PLAIN = (type(None), int, float, Tensor)  # attributes in which a loss or a layer may count or remember something
 
 
@@ -57,10 +58,13 @@ def _without_trace(state: RunState) -> Iterator[None]:
     # A layer may write to its own weights. Pretrained networks are not known to, and a copy of theirs may not fit
     if not (state.task.pretrained or state.recipe.shard_model):
         tensors += model.parameters()
-    namespaces = [vars(state.task)]
-    for module in model.modules():
-        namespaces += [vars(module), module._buffers]
+    attributes = [vars(each) for each in (state.task, *model.modules())]
+    namespaces = attributes + [module._buffers for module in model.modules()]
     saved = [{key: value for key, value in names.items() if isinstance(value, PLAIN)} for names in namespaces]
+    for names in attributes:
+        for key, value in names.items():
+            if type(value) is Tensor and not value.requires_grad and value.numel() <= MAX_COPIED:
+                names[key] = value.clone()  # the block may change it in place
 
     with random_state.preserved(state.task, *model.modules()), restored(t for t in tensors if not is_wrapper(t)):
         yield

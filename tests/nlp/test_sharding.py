@@ -222,8 +222,9 @@ def test_what_needs_a_whole_model_is_refused(option):
 
 
 @pytest.mark.parametrize(("samples", "batch"), [(1_000, 16), (22_000, 64), (50_000, 128)])
-def test_the_batch_grows_where_enough_steps_remain(samples, batch):
-    recipe = recipe_of(["--recipe=fine-tune-full"], RECIPES)
+@pytest.mark.parametrize("length", [[], ["--max-steps=334"]])
+def test_the_batch_grows_where_enough_steps_remain(samples, batch, length):
+    recipe = recipe_of(["--recipe=fine-tune-full", *length], RECIPES)
     recipe.fit_batch(16, samples)
     assert recipe.batch_size == batch
 

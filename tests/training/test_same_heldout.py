@@ -62,7 +62,9 @@ def test_the_task_of_an_older_run_draws_by_the_seed_of_its_script(tmp_path):
         (sketched(ROWS[:3000], 2), sketched(ROWS[2000:], 3), False),
         (sketched(ROWS.flip(0), 2), sketched(ROWS, 3), True),
         (sketched(HELD * (1 + 2e-7)), sketched(HELD), True),
-        (sketched(HELD, 2, lambda rows: (rows.tolist(),)), sketched(HELD), True),
+        (sketched(HELD, 2, lambda rows: (rows.tolist(),)), sketched(HELD, 1, lambda rows: (rows.tolist(),)), True),
+        # Format 18 has taken each number of an inner list for a sample
+        (sketched(HELD, 1, lambda rows: (rows.tolist(),)), sketched(HELD, 1, lambda rows: (rows.flatten(),)), None),
         (sketched(HELD, 1, noisy), sketched(HELD, 2, noisy), True),
         (sketched(HELD, 1, padded), sketched(HELD, 2, padded), True),
         (sketched(HELD, 1, lambda _: (["text"],)), sketched(HELD), None),

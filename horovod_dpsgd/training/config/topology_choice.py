@@ -57,8 +57,8 @@ def take_compression(recipe: Recipe, compression: float, ranks: int) -> None:
 
 
 def conclude(recipe: Recipe, hosts: Placement) -> None:
-    """Note that the choice is complete, and holds for these hosts."""
-    if recipe.auto_topology:
+    """Note that the choice is complete, and holds for these hosts. That of an older run holds for any."""
+    if recipe.auto_topology and recipe.auto_hosts is not None:
         recipe.auto_hosts = _describe(hosts)
 
 

@@ -98,7 +98,8 @@ def _score_training_batch(model: nn.Module, task: Task, batch: Batch) -> None:
             task.score(model.eval(), part)
     except Exception as error:
         # Held-out batches may have other fields and sizes, so only a complaint about the device counts
-        if "cuda" in str(error).lower() and not isinstance(error, torch.cuda.OutOfMemoryError):
+        message = str(error).lower().replace("device='cuda", "")  # which is how any tensor is printed
+        if "cuda" in message and not isinstance(error, torch.cuda.OutOfMemoryError):
             raise
 
 

@@ -208,3 +208,4 @@ def test_a_run_of_format_18_chooses_again_only_with_other_learners(tmp_path, kee
     keys = in_format_18(started("--recipe fine-tune-resnet").model_dump(mode="json"))
     (tmp_path / "config.yaml").write_text(yaml.dump(keys))
     assert run_on("aabb", tmp_path, "", 64, keeps_learners) == ("matching", compression, 2)
+    assert run_on("ccdd", tmp_path, "", 7) == ("matching", 16 if keeps_learners else 7, 2)

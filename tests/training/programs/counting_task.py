@@ -34,6 +34,7 @@ class Counting(Task):
     def __init__(self, *_):
         self.inputs = torch.randn(self.samples, 1000)
         self.calls = 0
+        self.shift = torch.zeros(1000)
         self.generator = torch.Generator()
 
     def make_model(self):
@@ -49,7 +50,7 @@ class Counting(Task):
         self.calls += 1
         x = batch[0].mul_(2)
         if os.environ.get("TASK_REMEMBERS"):  # no checkpoint holds this
-            x = x + torch.randn(x.shape, generator=self.generator).to(x) / self.calls
+            x = x + torch.randn(x.shape, generator=self.generator).to(x) / self.calls + self.shift.add_(0.1).to(x)
         return nn.functional.cross_entropy(model(x), batch[1])
 
     def score(self, model, batch):
