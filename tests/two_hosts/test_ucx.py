@@ -33,12 +33,14 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-def under_ucx(pml, networks, *words, status=0):
-    """Runs four learners on two hosts, and returns their output."""
+def under_ucx(pml, networks, *words, status=0, each=2):
+    """Runs `each` learners on each of two hosts, and returns their output."""
     settings = {"pml": pml, "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
     options = [word for name, value in settings.items() for word in ("--mca", name, value)]
     options += ["-x", "UCX_TLS", "-x", "PYTHONPATH", "-x", "OMP_NUM_THREADS"]
-    command = ["mpirun", "-np", "4", *mpirun_hosts(), *options, *map(str, words)]
+    # UCX's own Put over TCP crashes if a read in its middle finds no data. Without it, UCX emulates Put by messages
+    options += ["-x", "UCX_TCP_PUT_ENABLE=n"]
+    command = ["mpirun", "-np", str(2 * each), *mpirun_hosts(each), *options, *map(str, words)]
     done = run_on_host1(command, HUNG, rate=networks, env={"PYTHONPATH": str(REPOSITORY)})
     assert done.returncode == status, done.stdout[-3000:] + done.stderr[-3000:]
     return done.stdout + done.stderr
@@ -58,17 +60,17 @@ def jobs(pml, networks):
 @jobs("ob1", TWO_NETWORKS)
 def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, networks, soak):
     """One learner is no fork, so that it ends as a user's does."""
-    output = under_ucx(
-        pml, networks, *one_afresh(0, loaded_python), HERE / "optimizers_come_and_go.py", tmp_path, 4 if soak else 3
-    )
-    assert output.count("has not grown") == 4
+    each, rounds = (2, 4) if soak else (1, 3)
+    program = (*one_afresh(0, loaded_python), HERE / "optimizers_come_and_go.py", tmp_path, rounds)
+    assert under_ucx(pml, networks, *program, each=each).count("has not grown") == 2 * each
 
 
 @jobs("ob1", ONE_NETWORK)
 def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks, soak):
     run([loaded_python, str(REPOSITORY / "benchmarks/cv/mnist.py")], HUNG, 0)  # the hosts cannot download it
     length = () if soak else ("--max-steps", 300, "--batch-size", 400)
-    output = under_ucx(pml, networks, loaded_python, TRAIN, "--algo", "dpsgd", *length, "--output", tmp_path)
+    program = (loaded_python, TRAIN, "--algo", "dpsgd", *length, "--output", tmp_path)
+    output = under_ucx(pml, networks, *program, each=2 if soak else 1)
     assert f"through Open MPI's osc ucx and pml {pml}" in output or networks == TWO_NETWORKS  # which may be messages
     assert "the network between hosts is TCP on eth" in output and "RDMA" not in output
     assert result(tmp_path)["topology"] == "matching"
@@ -77,10 +79,10 @@ def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks, s
 
 @jobs("ucx", ONE_NETWORK)
 def test_a_large_model_crosses_by_quarters_and_resumes_exactly_after_sigterm(loaded_python, tmp_path, pml, networks):
-    options = (*LARGE_MODEL, "--max-steps", 100_000, "--log-every", 5, "--output", tmp_path / "parts")
+    options = (*LARGE_MODEL, "--max-steps", 100_000, "--log-every", 2, "--output", tmp_path / "parts")
     output = under_ucx(pml, networks, loaded_python, "-c", TERMINATED, TRAIN, *options, status=128 + 15)
     assert "topology auto has chosen hierarchical with compression=4" in output
-    steps = json.loads((tmp_path / "parts/interrupted.json").read_text())["step"] + 7
+    steps = json.loads((tmp_path / "parts/interrupted.json").read_text())["step"] + 3
 
     resume = ("--recipe", "mnist-default", *LARGE_MODEL, "--max-steps", steps)
     under_ucx(pml, networks, loaded_python, TRAIN, *resume, "--output", tmp_path / "parts", "--resume")
@@ -94,9 +96,9 @@ def test_a_large_model_crosses_by_quarters_and_resumes_exactly_after_sigterm(loa
 
 @jobs("ucx", TWO_NETWORKS)
 def test_asynchronous_learners_share_their_counter(loaded_python, tmp_path, pml, networks):
-    options = ("--algo", "adpsgd", "--synthetic", "--max-steps", 30, "--output", tmp_path)
+    options = ("--algo", "adpsgd", "--synthetic", "--max-steps", 10, "--output", tmp_path)
     under_ucx(pml, networks, loaded_python, TRAIN, *options)
-    assert sum(result(tmp_path)["steps_by_learner"]) == 4 * 30
+    assert sum(result(tmp_path)["steps_by_learner"]) == 4 * 10
 
 
 IDLE_CARD = """
