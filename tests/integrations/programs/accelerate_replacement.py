@@ -42,11 +42,15 @@ def steer(network):
     while dpsgd.rank() == 1 and network.status.step > 40 and not (folder / "back").exists():
         if any(peer.inbox for peer in list(network.peers.values())) or network.training():
             break
+        (folder / "waiting").touch()
         time.sleep(0.02)  # until the replacement asks for a state
 
 
 folder, loop = Path(sys.argv[1]), sys.argv[2]
 is_replacement = (folder / "died").exists()
+# Catching up into a later epoch would make the script's own counter skip one (docs/special-cases.md)
+while is_replacement and loop == "own" and not (folder / "waiting").exists():
+    time.sleep(0.02)
 accelerator = DecentralizedAccelerator(
     gradient_accumulation_steps=2, rescale_updates=True, asynchronous=loop == "intervals"
 )
