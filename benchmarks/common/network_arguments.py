@@ -1,6 +1,6 @@
 """Choose the arguments with which a user's function builds its network.
 
-If a size overrides a parameter's default, the run says so. A function with `kwargs` receives all sizes, or fewer if
+If a size overrides a parameter's default, the run says so. A function with `**kwargs` receives all sizes, or fewer if
 that call fails.
 """
 

@@ -16,8 +16,8 @@ finer. d depends only on the two messages, so it keeps the mean even where it is
 Rounding noise would end the zeros of a pruned model. So in a chunk with zeros, the lowest bit of each code says instead
 whether the weight at that place is zero, and d is 0 where both weights are. The other bits are codes on the grid 2h.
 
-The noise is about a tenth of the learners' distance. Each parameter group has its own chunks, so one with large updates
-adds no noise to the others. A chunk with a NaN is not averaged, and bfloat16 weights agree only up to their rounding.
+Rounding noise is about a tenth of the learners' distance. Each parameter group has its own chunks, so its updates
+add no noise to the others. A chunk with a NaN is not averaged, and bfloat16 weights agree only up to their rounding.
 Weights that are suddenly far apart approach each other by about a quarter each time that they are sent.
 
 Topologies with several partners divide the budget among them. A message has at least 128 bytes.
