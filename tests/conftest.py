@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 import simulated_gpu
+from support.allocation import reuse_memory, use_huge_pages
 from support.cpu_time import CpuTime
 
 from benchmarks.measurements.harness import mpi
@@ -76,6 +77,8 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
+        reuse_memory()
+        use_huge_pages()
         gc.enable()
 
 
@@ -281,7 +284,7 @@ def horovodrun(loaded_python: str) -> Job:
 
 
 # Placements of learners on nodes, by number of learners. 0011: learners 0 and 1 on node 0, learners 2 and 3 on node 1
-PLACEMENTS = [["0"], ["000", "012"], ["0011"], slow(["00122"]), slow(["0000"])]
+PLACEMENTS = [["0"], ["012"], ["0011"], slow(["000"]), slow(["00122"]), slow(["0000"])]
 placements = pytest.mark.parametrize("placements", PLACEMENTS, ids="-".join)
 
 

@@ -15,6 +15,8 @@ sys.modules.update(horovod_dpsgd=None, benchmarks=None)  # makes their import fa
 answers = os.fdopen(os.dup(1), "w")
 os.dup2(2, 1)  # for what the libraries print
 
+gc.disable()  # imports leave little garbage
+
 import peft  # noqa: E402, F401
 import timm  # noqa: E402, F401
 import torch  # noqa: E402

@@ -78,7 +78,7 @@ class Job:
     def finish(self, *places):
         """Lets the job end, and checks that all have the same, right mean, and that one is first."""
         self.write(f"{places[0]}.forward", 0.5)  # so that nobody is past the last step before it is written
-        self.write("last", max(self.news(place)["step"] for place in places) + 100)
+        self.write("last", max(self.news(place)["step"] for place in places) + 30)
         assert [command.wait(PATIENCE) for command in self.commands] == [0] * len(self.commands), self.log
         firsts, means = zip(*(json.loads((self.folder / f"{k}.result").read_text()) for k in places), strict=True)
         assert sum(firsts) == 1

@@ -80,14 +80,13 @@ def dense(parameters: FlatParameters, flat: torch.Tensor) -> torch.Tensor:
 def hessian(parameters: FlatParameters, loss: torch.Tensor) -> torch.Tensor:
     """The full Hessian without padding. It is 0 for weights that the loss does not depend on."""
     first = torch.autograd.grad(loss, parameters.parameters, create_graph=True, materialize_grads=True)
-    rows = []
-    for entry in torch.cat([g.flatten() for g in first]):
-        if not entry.requires_grad:
-            rows.append(torch.zeros(sum(p.numel() for p in parameters.parameters), dtype=loss.dtype))
-            continue
-        second = torch.autograd.grad(entry, parameters.parameters, retain_graph=True, materialize_grads=True)
-        rows.append(torch.cat([g.flatten() for g in second]))
-    return torch.stack(rows)
+    gradient = torch.cat([g.flatten() for g in first])
+
+    def row(unit):
+        second = torch.autograd.grad(gradient, parameters.parameters, unit, retain_graph=True, materialize_grads=True)
+        return torch.cat([g.flatten() for g in second])
+
+    return torch.vmap(row)(torch.eye(len(gradient), dtype=loss.dtype))
 
 
 def numbers(seed: int = 0) -> torch.Generator:

@@ -12,12 +12,16 @@ import ctypes
 import gc
 import importlib.util
 import inspect
+import itertools
 import multiprocessing.spawn  # noqa: F401 (it notes the real interpreter)
 import os
 import runpy
 import socket
 import sys
 import weakref
+from pathlib import Path
+
+from allocation import reuse_memory, use_huge_pages
 
 from benchmarks.measurements.harness.fork_server import ForkServer
 from horovod_dpsgd.elastic.startup.sitecustomize import write_whole_lines
@@ -41,6 +45,8 @@ def serve() -> list[str]:
     _skip_finalizers_at_exit()
     # Otherwise a learner's first garbage collection would write to all loaded objects, and so copy their memory
     gc.freeze()
+    reuse_memory()
+    use_huge_pages()
     gc.enable()
     listener = socket.socket(fileno=0)
     server, folder = ForkServer(listener), os.path.dirname(listener.getsockname())
@@ -58,6 +64,9 @@ def _load_library() -> None:
     import torch.distributed.launcher  # noqa: F401
 
     import horovod_dpsgd.script.optimizer  # noqa: F401
+
+    for library in Path(sys.prefix).glob("lib/libmpi.so.40"):  # loading Open MPI does not start it
+        ctypes.CDLL(str(library))
 
 
 def _index_modules() -> None:
@@ -77,22 +86,40 @@ def _skip_finalizers_at_exit() -> None:
 
 
 def _load_training() -> None:
+    import lightning  # noqa: F401
     import peft  # noqa: F401
     import pydantic  # noqa: F401
+    import timm  # noqa: F401
+    import torch.distributed.checkpoint.state_dict
     import torch.utils.tensorboard  # noqa: F401
     import torchvision  # noqa: F401
-    from transformers import GPT2LMHeadModel, LlamaForCausalLM, Trainer  # noqa: F401
+    from transformers import GPT2LMHeadModel, LlamaForCausalLM, Trainer, WhisperModel, WhisperProcessor  # noqa: F401
 
     import benchmarks.asr.tasks
+    import benchmarks.cv.tasks
     import benchmarks.nlp.tasks  # noqa: F401
-    import horovod_dpsgd.training.loop  # noqa: F401
-    from benchmarks.cv.mnist_task import MnistTask
+    import horovod_dpsgd.training.startup.cli  # noqa: F401
+    from benchmarks.cv import mnist_task
     from horovod_dpsgd.training import Recipe
     from horovod_dpsgd.training.startup import consistency
 
     consistency.library_digest()  # which is cached
+    mnist_task.EVALUATION_BATCH = 1000  # or each rank would page in 40 MB for it
     # Caches the synthetic digits
-    MnistTask(Recipe(task="mnist", model="mlp", lr=1, batch_size=1, max_steps=1, synthetic=True))
+    mnist_task.MnistTask(Recipe(task="mnist", model="mlp", lr=1, batch_size=1, max_steps=1, synthetic=True))
+    consistency.own_modules = _scanning_new_modules(consistency.own_modules)
+
+
+def _scanning_new_modules(scan):
+    """Scans the loaded modules now. In a fork, counting references to them would copy thousands of pages."""
+    known = scan()
+    last = next(reversed(sys.modules))
+
+    def own_modules():
+        new = itertools.takewhile(last.__ne__, reversed(sys.modules))
+        return known | scan({name: sys.modules[name] for name in ["__main__", *new]})
+
+    return own_modules
 
 
 def _forget_project() -> None:
@@ -126,6 +153,10 @@ def _exit_fast() -> None:
 
 def run(words: list[str]) -> dict[str, object]:
     """Runs `python words` in this process. Returns the program's globals, which must live until the process ends."""
+    if words[0] == "-X":  # by which `horovod-dpsgd` tells a program its name
+        name, _, value = words[1].partition("=")
+        sys._xoptions[name] = value
+        return run(words[2:])
     if words[0] == "-c":
         sys.argv, sys.path[0] = ["-c", *words[2:]], ""
         names = {"__name__": "__main__"}

@@ -12,6 +12,8 @@ HostKey $keys/host
 AuthorizedKeysFile $keys/user.pub
 StrictModes no
 UsePAM no
+# The post-quantum default takes most of a login's time
+KexAlgorithms curve25519-sha256
 PidFile none
 PermitRootLogin prohibit-password
 SetEnv TMPDIR=$scratch/$1

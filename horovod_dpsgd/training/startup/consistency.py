@@ -49,10 +49,10 @@ def library_digest() -> str:
     return digest({str(path.relative_to(LIBRARY)): path for path in files})
 
 
-def own_modules() -> dict[str, Path]:
+def own_modules(modules: Mapping[str, object] = sys.modules) -> dict[str, Path]:
     """Return the files of all loaded modules that belong to no installed package: the script, its tasks and models."""
     installed = tuple(f"{folder}{os.sep}" for folder in (sys.prefix, sys.base_prefix, LIBRARY, *_package_folders()))
-    files = {name: getattr(module, "__file__", None) for name, module in list(sys.modules.items())}
+    files = {name: getattr(module, "__file__", None) for name, module in list(modules.items())}
     paths = {
         name: Path(file)
         for name, file in files.items()

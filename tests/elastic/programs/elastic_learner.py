@@ -153,7 +153,7 @@ with optimizer.checkpointing(file("kept"), every) if every else nullcontext():
             news["files"] = len(os.listdir("/proc/self/fd"))
             news["memory"] = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
             write(f"{place}.json", lambda path, news=news: path.write_text(json.dumps(news)))
-        time.sleep(0.005)  # leaves the cores to other tests
+        time.sleep(0.02 * (step > 50))  # once it has learned, it leaves the cores to other tests
 
 with optimizer.averaged():
     fault("end")
