@@ -91,7 +91,8 @@ def test_a_torchvision_that_does_not_import_is_named_and_does_not_stop_transform
     pytest.importorskip("transformers")
     (tmp_path / "torchvision").mkdir()
     (tmp_path / "torchvision/__init__.py").write_text("raise RuntimeError('built for another PyTorch')")
-    code = f"import sys; sys.path.insert(0, '{tmp_path}'); from horovod_dpsgd.terminal.installed import require; "
+    code = f"import gc, sys; gc.disable(); sys.path.insert(0, '{tmp_path}'); "
+    code += "from horovod_dpsgd.terminal.installed import require; "
     done = run([sys.executable, "-c", f"{code}require('transformers', 'a model').BertModel"], HUNG, 0)
     assert "without torchvision, which cannot be imported: built for another PyTorch" in done.stderr
 
@@ -118,12 +119,13 @@ def test_an_mpi_that_is_missing_is_one_line(monkeypatch):
         installed.load_mpi()
 
 
-def test_an_installed_package_trains_outside_a_clone(tmp_path):
+def test_an_installed_package_trains_outside_a_clone(loaded_python, tmp_path, soak):
     build = ["setup.py", "--quiet", "build", "--build-base", tmp_path / "build", "--build-lib", tmp_path / "site"]
     run([sys.executable, *map(str, build)], HUNG, 0)
 
     def installed_python(*words):
-        command, environment = [sys.executable, *words], os.environ | {"PYTHONPATH": str(tmp_path / "site")}
+        command = [sys.executable if soak else loaded_python, *words]
+        environment = os.environ | {"PYTHONPATH": str(tmp_path / "site"), "TESTS_REIMPORT": "1"}
         done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=HUNG)
         assert done.returncode == 0, done.stderr
         return done.stdout

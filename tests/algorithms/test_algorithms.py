@@ -29,7 +29,7 @@ def test_dpsgd_matches_equation_2_without_mpi(torchrun):
 
 
 def test_variants_of_dpsgd_match_their_equations(mpirun, soak):
-    nodes = "0011" if soak else "001"
+    nodes = "0011" if soak else "01"
     assert mpirun(len(nodes), find_program("variants_match_reference.py"), "--nodes", nodes).stdout.count("equal") == 15
 
 
@@ -39,7 +39,7 @@ def test_dpsgd_mixes_moments_as_the_weights(mpirun, placements):
     assert done.stdout.count("equal") == 8 * len(placements)
 
 
-@pytest.mark.parametrize("n", [slow(1), 3, slow(5)])
+@pytest.mark.parametrize("n", [slow(1), 2, slow(3), slow(5)])
 def test_ssgd_matches_single_process_and_complete_dpsgd(mpirun, n):
     pytest.importorskip("horovod")
     assert "equal" in mpirun(n, find_program("ssgd_matches_single_process.py")).stdout
@@ -51,7 +51,7 @@ def test_adpsgd_keeps_the_mean_to_the_last_bit(mpirun, placements):
     assert done.stdout.count("exact") == len(placements)
 
 
-@pytest.mark.parametrize("nodes", [slow("000"), "0011"])
+@pytest.mark.parametrize("nodes", ["000", slow("0011")])
 def test_adpsgd_averages_long_vectors_as_a_whole(mpirun, nodes, soak):
     """The vectors are long enough to detect two learners that average with a third one at the same time."""
     done = mpirun(len(nodes), find_program("adpsgd_keeps_the_mean.py"), 12 if soak else 4, 2_000_000, "--nodes", nodes)

@@ -12,6 +12,7 @@ import threading
 import numpy as np
 import pytest
 import torch
+from conftest import slow
 from torch import nn, optim
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
@@ -563,7 +564,7 @@ if hasattr(optim, "Muon"):
     PROGRESS["Muon"] = (lambda ps: optim.Muon(ps, weight_decay=0), noisy())
 
 
-@pytest.mark.parametrize("name", PROGRESS)
+@pytest.mark.parametrize("name", [slow(name) if name in ("LARS", "like CAME") else name for name in PROGRESS])
 @pytest.mark.costly
 def test_the_mean_weights_make_ddps_progress(name):
     assert progress(*PROGRESS[name]) == pytest.approx(1, abs=0.15)
@@ -668,7 +669,7 @@ def test_an_optimizer_may_begin_to_lower_its_own_rate_after_its_trial():
     assert optimizer.param_groups[0]["lr"] == pytest.approx(0.01 / 8)
 
 
-@pytest.mark.parametrize("change", [lambda lr: 0.9 * lr, lambda lr: lr - 1e-5, lambda lr: 1e-4])
+@pytest.mark.parametrize("change", [lambda lr: 0.9 * lr, slow(lambda lr: lr - 1e-5), lambda lr: 1e-4])
 @pytest.mark.parametrize("changed", [slice(None), slice(1)])
 @pytest.mark.costly
 def test_an_optimizer_may_change_its_own_groups(change, changed):

@@ -179,6 +179,7 @@ def test_it_is_stable_on_a_quadratic_wherever_plain_dpsgd_is(beta_1):
 
 
 @pytest.mark.costly
+@pytest.mark.slow  # it only shows why the limit exists
 def test_it_is_unstable_with_a_beta_1_that_is_refused(monkeypatch):
     monkeypatch.setattr(slow_momentum, "MAX_BETA_1", 1)
     assert on_a_quadratic(torch.logspace(-1, 1, 20), 400, beta_1=0.995).abs().max() > 2

@@ -5,6 +5,7 @@ import random
 import numpy as np
 import pytest
 import torch
+from conftest import slow
 from support.own_code import in_own_folder, write  # noqa: F401 (a fixture)
 
 from benchmarks.common import network_outputs
@@ -131,7 +132,7 @@ def test_a_network_that_can_be_built_only_once_still_trains(capsys):
 @pytest.mark.parametrize(
     ("line", "size", "options"),
     [
-        ("from torchvision.models import resnet18 as Net", 32, {}),
+        slow("from torchvision.models import resnet18 as Net", 32, {}),
         ("from torchvision.models import googlenet as Net", 32, {"init_weights": False}),
         (
             "from torchvision.models import VisionTransformer as Net",

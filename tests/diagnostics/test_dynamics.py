@@ -319,9 +319,11 @@ def test_groups_of_all_learners_are_left_out_in_turn():
         """An unbiased estimate for their true mean: the mean scalar product of two different vectors."""
         return statistics.fmean(float(a @ b) for a, b in itertools.permutations(vectors, 2))
 
+    hessians = {id(group): hessian_at(at_mean, group) for shard in shards for group in shard}
+
     def by_hand(groups):
         g = [gradient(at_mean, group) for group in groups]
-        h = [hessian_at(at_mean, group) for group in groups]
+        h = [hessians[id(group)] for group in groups]
         return {
             "effective_lr": float(LR * g_a @ sum(g) / len(g)) / squared_norm(g),
             "noise_2_hessian": LR**2 / N**2 * sum(squared_norm([each @ d for each in h]) for d in deviations),

@@ -11,7 +11,7 @@ from contextlib import suppress
 import numpy as np
 import psutil
 import pytest
-from conftest import HUNG, find_program, run
+from conftest import HUNG, find_program, run, slow
 from support.elastic_jobs import Job
 
 from horovod_dpsgd.elastic.__main__ import free_address
@@ -33,7 +33,7 @@ def pids(everyone):
 @pytest.mark.parametrize(
     "keywords",
     [
-        {"rescale_updates": True},
+        slow({"rescale_updates": True}),
         {"rescale_updates": True, "compression": 2},
         {"topology": "ring", "compression": "bfloat16", "local_steps": 3, "mixing_delay": 1, "outer_lr": 0.7},
     ],

@@ -201,6 +201,8 @@ def test_a_job_on_one_host_listens_only_on_the_loopback_interface(tmp_path, load
 
 CHOOSES_ADDRESSES = """
 assert "torch" not in sys.modules
+import gc
+gc.disable()  # which shortens the start
 import torch, psutil
 from torch import distributed
 rank, size, port = (int(os.environ[name]) for name in ("RANK", "WORLD_SIZE", "PORT"))

@@ -108,8 +108,9 @@ def test_a_host_names_its_own_variables_that_are_replaced_without_x(command, tmp
     assert "replace this host's own ONE. " in done.stdout and "private" not in done.stdout
 
 
-def test_without_hosts_np_counts_the_processes_of_this_host(command):
-    assert [json.loads(line)[0] for line in printed(command("--num-proc 2 python", "0", status=0))] == ["0", "1"]
+def test_without_hosts_np_counts_the_processes_of_this_host(command, loaded_python):
+    done = command(f"--num-proc 2 {loaded_python}", "0", status=0)
+    assert [json.loads(line)[0] for line in printed(done)] == ["0", "1"]
 
 
 @pytest.mark.parametrize(

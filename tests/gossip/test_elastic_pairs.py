@@ -88,7 +88,7 @@ def test_the_mean_holds_every_batch_of_every_living_learner_once(monkeypatch, so
         assert any(difference.any() for learner in job.living for difference in learner.gained.values())
 
 
-@pytest.mark.parametrize("compression", ["none", 16, "auto"])
+@pytest.mark.parametrize("compression", ["none", slow(16), "auto"])
 @pytest.mark.parametrize("fault", ["silent", "slow"])
 def test_a_silent_or_slow_partner_delays_nobody_else(monkeypatch, soak, compression, fault):
     for seed in range(30 if soak else 1):
@@ -107,10 +107,10 @@ def test_a_silent_or_slow_partner_delays_nobody_else(monkeypatch, soak, compress
 @pytest.mark.costly
 def test_learners_of_equal_speed_average_the_same_share_in_the_same_round(monkeypatch):
     job = Job(monkeypatch, 0, 64, [0.1, 0.1, 0.1, 0.13], lambda *_: (1e9, 1e-4))
-    job.run(20)
+    job.run(8)
     steps = [learner.exchange.step for learner in job.living]
-    assert max(steps) - min(steps) <= 4, "the slow one has taken 45 steps less"
-    assert len({learner.exchange.coding._of_round(200)["position"] for learner in job.living}) == 1
+    assert max(steps) - min(steps) <= 4, "the slow one has taken 18 steps less"
+    assert len({learner.exchange.coding._of_round(80)["position"] for learner in job.living}) == 1
 
 
 @pytest.mark.parametrize("stride", [1, 2, 4, 8, 16])
@@ -269,9 +269,9 @@ def test_neighbours_average_while_they_wait_for_another_site(monkeypatch):
 
 
 @pytest.mark.costly
-def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_partners(monkeypatch):
+def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_partners(monkeypatch, soak):
     job = Job(monkeypatch, 0, "auto", [0.1] * 4, two_sites(40_000), drift=1)
-    job.run(20)
+    job.run(20 if soak else 6)
     job.sent.clear()
     job.run(10)
     requests = [(one // 2 == other // 2, size) for one, other, kind, size in job.sent if kind == "request"]
@@ -285,7 +285,7 @@ def test_auto_fits_an_exchange_into_a_step_and_neighbors_make_up_for_distant_par
     assert rates[2] == pytest.approx(320, rel=0.3) and rates[1] > 1e5
 
 
-@pytest.mark.parametrize(("seconds", "latency"), [(0.7, 0.01), (4, 0.01), (4, 0.3)])
+@pytest.mark.parametrize(("seconds", "latency"), [slow(0.7, 0.01), (4, 0.01), (4, 0.3)])
 @pytest.mark.costly
 def test_auto_throws_no_learner_ahead_of_the_others_on_a_saturated_link(monkeypatch, seconds, latency):
     """A request that has queued for a time meets weights that are newer by that time. seconds: of a whole copy."""

@@ -7,8 +7,9 @@ pytestmark = pytest.mark.mpi
 
 
 @pytest.mark.parametrize("nodes", ["0", "001", slow("000"), slow("0011"), slow("012"), slow("0000"), slow("00122")])
-def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes):
-    assert "kept" in mpirun(len(nodes), find_program("mixing_keeps_the_mean.py"), "--nodes", nodes).stdout
+def test_mixing_matches_the_matrix_and_keeps_the_mean(mpirun, nodes, soak):
+    options = [] if soak else ["--topologies", "matching", "ring", "complete", "hierarchical"]
+    assert "kept" in mpirun(len(nodes), find_program("mixing_keeps_the_mean.py"), "--nodes", nodes, *options).stdout
 
 
 def test_the_same_holds_under_torchrun(torchrun, soak):
@@ -62,7 +63,7 @@ def no_torn_reads(mpirun, soak):
 
 
 @pytest.mark.parametrize(
-    ("n", "topology", "exchanges"), [(2, "matching", 4_000), (3, "matching", 2_000), (4, "ring", 2_000)]
+    ("n", "topology", "exchanges"), [slow(2, "matching", 4_000), (3, "matching", 2_000), (4, "ring", 2_000)]
 )
 def test_many_exchanges_in_place_are_never_stale(no_torn_reads, n, topology, exchanges):
     """The vectors are short. If learners did not wait for each other, they would soon be several steps apart."""

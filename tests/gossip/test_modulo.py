@@ -81,9 +81,11 @@ def test_a_step_sends_its_share_of_the_bytes_and_not_much_less(ratio, name, part
 
 
 @pytest.mark.parametrize(
-    ("name", "size"), [slow("matching", 4), ("matching", 3), ("ring", 4), slow("exponential", 4), ("doubling", 4)]
+    ("name", "size", "distance"),
+    [("matching", 3, 1e-4), ("ring", 4, 10), ("doubling", 4, 10)]
+    + [slow("matching", 3, 10), slow("ring", 4, 1e-4), slow("doubling", 4, 1e-4)]
+    + [slow(name, 4, each) for name in ("matching", "exponential") for each in (1e-4, 10)],
 )
-@pytest.mark.parametrize("distance", [1e-4, 10])
 @pytest.mark.costly
 def test_learners_come_together_at_their_mean(name, size, distance):
     job = Job(size, name=name, extrapolates=False)  # there are no updates to predict
@@ -105,8 +107,9 @@ def test_a_share_removes_nearly_as_much_as_an_exact_average():
 
 @pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.8), (0, 0.97, 1.03), slow(-0.9, 0.97, 1.03)])
 @pytest.mark.costly
-def test_extrapolation_keeps_learners_closer_with_momentum_and_does_no_harm_without(momentum, least, most):
-    distances = [Job(ratio=64, extrapolates=extrapolates).train(120, momentum) for extrapolates in (True, False)]
+def test_extrapolation_keeps_learners_closer_with_momentum_and_does_no_harm_without(momentum, least, most, soak):
+    size, steps = (4, 120) if soak else (2, 80)
+    distances = [Job(size, 64, extrapolates=extrapolates).train(steps, momentum) for extrapolates in (True, False)]
     assert least < distances[0] / distances[1] < most
 
 
@@ -164,7 +167,7 @@ class Quadratics:
 
 def test_where_training_is_stable_it_is_with_extrapolation_and_learners_are_not_much_further_apart(soak):
     """SGD is only extrapolated if it is mistaken for an optimizer like Adam. Even then it must stay stable."""
-    jobs = [(2, 800, 64), (3, 400, 80), (4, 400, 64), (16, 240, 64)] if soak else [(2, 200, 64)]
+    jobs = [(2, 800, 64), (3, 400, 80), (4, 400, 64), (16, 240, 64)] if soak else [(2, 100, 64)]
     quadratics = Quadratics()
     most = torch.where(quadratics.is_adam[:, 0], 1.3, 3)
     for size, steps, ratio in jobs:
@@ -185,13 +188,17 @@ class AdamQuadratics(Quadratics):
     [(2, 16), slow(3, 7), slow(3, 16), slow(6, 7), slow(6, 16), slow(8, 16), slow(16, 7), slow(16, 16)],
 )
 @pytest.mark.costly
-def test_doubling_is_stable_up_to_the_limit_of_adam_and_after_a_surge(size, ratio):
+def test_doubling_is_stable_up_to_the_limit_of_adam_and_after_a_surge(size, ratio, soak):
     """Without the limit on the prediction, two learners at N = 16 drift 80 times as far apart."""
     quadratics = AdamQuadratics()
+    surge = 200 if soak else 80
     plain, predicted = (
-        quadratics.variances(size, 260, ratio, each, "doubling", range(200, 203)) for each in (False, True)
+        quadratics.variances(size, surge + 60, ratio, each, "doubling", range(surge, surge + 3))
+        for each in (False, True)
     )
-    before, after = ((predicted[at].mean(0) / plain[at].mean(0)).sqrt() for at in (slice(100, 199), slice(200, None)))
+    before, after = (
+        (predicted[at].mean(0) / plain[at].mean(0)).sqrt() for at in (slice(surge // 2, surge - 1), slice(surge, None))
+    )
     assert before[0] < 0.9, "where the loss is flat, learners are closer"
     assert before[~quadratics.has_constant].max() < 1.3
     assert before.max() < 2, "learners predict the decay of a large constant a little differently"

@@ -9,7 +9,7 @@ import sys
 import pytest
 import torch
 import yaml
-from conftest import REPOSITORY
+from conftest import REPOSITORY, slow
 from support.known_landscapes import numbers, one_thread  # noqa: F401
 from torch import nn
 
@@ -72,7 +72,7 @@ def test_every_picture_is_measured_drawn_and_told(learners, runs, tmp_path, what
     assert points.measure_all(wanted, never, path, picture.setup, learners) == measured
 
 
-@pytest.mark.parametrize("what", PICTURES)
+@pytest.mark.parametrize("what", [each if each in ("plane", "line", "density") else slow(each) for each in PICTURES])
 @pytest.mark.filterwarnings("ignore:All-NaN", "ignore:No artists", "ignore:.*no.* positive values")
 def test_a_run_that_has_blown_up_has_its_pictures_too(learners, runs, tmp_path, what):
     blown = make_run(learners, tmp_path / "blown", 0, size=math.nan)

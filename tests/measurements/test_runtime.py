@@ -380,7 +380,7 @@ def test_what_cannot_be_asked_is_one_line(words, line, tmp_path, monkeypatch, ca
 
 def test_a_prediction_is_a_table_a_csv_and_a_plot(tmp_path, monkeypatch, capsys):
     words = (
-        f"predict --measurements {RAW} --compute 0.3 --learners 2,64 --link 25gbit --jitter 0.2 --per-node 8 --cores 8"
+        f"predict --measurements {RAW} --compute 0.3 --learners 2,16 --link 25gbit --jitter 0.2 --per-node 8 --cores 8"
     )
     monkeypatch.setattr(sys, "argv", ["benchmarks.runtime", *words.split(), "--output", str(tmp_path)])
     command.main()

@@ -53,8 +53,10 @@ def stacked(task: str, output: Path, *words: str, status: int = 0) -> str:
 
 
 @pytest.mark.parametrize("task", [task if task.startswith("nlp") else slow(task) for task in TASKS])
-def test_stacked_runs_are_those_of_real_learners(mpirun, tmp_path, task):
+def test_stacked_runs_are_those_of_real_learners(mpirun, tmp_path, task, soak):
     algorithms, small = TASKS[task]
+    if not soak:
+        algorithms = "dpsgd"
     if "ssgd" in algorithms:
         pytest.importorskip("horovod")
     settings = [word for setting in (*small.split(), "synthetic=true") for word in ("--set", setting)]

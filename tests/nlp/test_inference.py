@@ -9,7 +9,7 @@ from itertools import pairwise
 import pytest
 import tokenizers
 import torch
-from conftest import error_line
+from conftest import error_line, slow
 from support import sample_text
 from support.chats import TEMPLATE, small_model
 from support.dialogues import save_tokenizer, transformers, write
@@ -62,7 +62,7 @@ def texts(*words):
     return [row["text"] for row in predict(*words)]
 
 
-@pytest.mark.parametrize(("model", "version"), [("transformer", 1), ("transformer", 2), ("gpt2", 2)])
+@pytest.mark.parametrize(("model", "version"), [("transformer", 1), slow("transformer", 2), ("gpt2", 2)])
 def test_a_language_model_is_scored_and_continues_beyond_its_context(make_run, tmp_path, capsys, model, version):
     data = write_files(tmp_path / "data", {"train.txt": VERSE * 99, "valid.txt": VERSE * 9})
     run = make_run("text", data, model, {"block_size": 13, "vocabulary": 300}, data_version=version)
@@ -162,7 +162,7 @@ def test_word_pieces_and_single_bytes_are_spelled(tmp_path):
         assert b"".join(spelling(*pair) for pair in pairwise(tokens)) == text[1:].encode()
 
 
-@pytest.mark.parametrize(("kind", "rank"), [("lines", 0), ("lines", 2), ("passages", 0)])
+@pytest.mark.parametrize(("kind", "rank"), [slow("lines", 0), ("lines", 2), ("passages", 0)])
 def test_a_classifier_keeps_its_classes_by_name(make_run, tmp_path, capsys, kind, rank):
     pytest.importorskip("peft")
     torch.manual_seed(0)

@@ -147,7 +147,8 @@ def test_an_unknown_model_is_named():
 
 def test_the_papers_model_does_without_the_library():
     """Importing the library `transformers` would delay every learner's start by seconds."""
-    program = "import sys, benchmarks.nlp.tasks; print([m for m in ('transformers', 'tokenizers') if m in sys.modules])"
+    program = "import gc, sys; gc.disable(); import benchmarks.nlp.tasks; "
+    program += "print([m for m in ('transformers', 'tokenizers') if m in sys.modules])"
     done = subprocess.run([sys.executable, "-c", program], cwd=REPOSITORY, capture_output=True, text=True, check=True)
     assert done.stdout.strip() == "[]"
 

@@ -29,6 +29,8 @@ SLOW = (  # only with --soak, because the file beside each has a cheaper test of
     "stopped (SIGSTOP), SSGD",  # job/test_shutdown.py
     "killed in forward, DPSGD",  # training/storage/test_checkpoint.py
     "killed in forward, SSGD",  # training/storage/test_checkpoint.py
+    "an exception",  # under horovodrun, below
+    "killed in the exchange, DPSGD",  # likewise
     "a data loader's worker dies",  # cv/test_cv.py
 )
 # Two are enough, as horovodrun becomes mpirun: one learner that is killed, and one that exits

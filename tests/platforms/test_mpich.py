@@ -35,8 +35,8 @@ def test_it_is_mpich(mpich, soak):
     assert mpich(2, "-c", code, afresh=soak).stdout.count("2: MPICH") == 2
 
 
-def test_dpsgd_matches_equation_2(mpich):
-    assert "equal" in mpich(3, find_program("dpsgd_matches_reference.py")).stdout
+def test_dpsgd_matches_equation_2(mpich, soak):
+    assert "equal" in mpich(3 if soak else 2, find_program("dpsgd_matches_reference.py")).stdout
 
 
 def test_adpsgd_keeps_the_mean_to_the_last_bit(mpich):

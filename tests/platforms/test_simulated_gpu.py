@@ -60,7 +60,10 @@ def test_a_restarted_job_does_not_find_the_old_address_of_nccl(torchrun):
 
 def test_what_a_step_costs(torchrun, soak):
     costs = {row["case"]: row for row in map(json.loads, torchrun(2, GPU_PROGRAMS / "costs.py").stdout.splitlines())}
-    for case, peak in {"float32": 2.25, "GradScaler": 2.25, "bfloat16": 2.25, "compressed": 1.25}.items():
+    peaks = {"float32": 2.25, "GradScaler": 2.25}
+    if soak:
+        peaks |= {"bfloat16": 2.25, "compressed": 1.25}
+    for case, peak in peaks.items():
         cost = costs[case]
         assert cost["communicators"] == cost["nccl_kernels"] == 1, cost
         assert cost["launches"] <= 36 and cost["waits"] <= 1, cost

@@ -24,6 +24,8 @@ pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Python 3.14 wi
 ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(SAMPLES.glob("*.tar.xz"))}
 # Faster tests take the same steps of the upgrade as the runs of these releases
 ONLY_IN_SOAK = ("0.1.0-72ab", "0.1.0-e922", "0.1.0-222a", "0.2.0", "0.3.0", "0.4.0", "0.10.0-ed2a")
+# These take long, so without --soak only the first release that had them stands for the later ones
+FIRST_RELEASE = {"asr-whisper": "0.9.0", "cv-elastic": "0.5.0", "nlp-sharded": "0.10.0"}
 ROUNDING = 1e-4  # of a loss, on another processor
 
 
@@ -31,7 +33,9 @@ def stored_runs():
     for release, path in ARCHIVES.items():
         with tarfile.open(path) as archive:
             names = [name.partition("/")[0] for name in archive.getnames() if name.endswith("/config.yaml")]
-        yield from ((slow if release.startswith(ONLY_IN_SOAK) else pytest.param)(release, name) for name in names)
+        for name in names:
+            is_slow = release.startswith(ONLY_IN_SOAK) or not release.startswith(FIRST_RELEASE.get(name, ""))
+            yield (slow if is_slow else pytest.param)(release, name)
 
 
 def read(path):
@@ -72,11 +76,13 @@ def forget_exported_network():
         del sys.modules[name]
 
 
-def test_optimizer_states_resume(tmp_path):
-    for release, path in ARCHIVES.items():
+def test_optimizer_states_resume(tmp_path, soak):
+    repeated = () if soak else ("0.1.0-fe91", "0.1.0-e922", "0.1.0-222a", "0.10.0-ed2a")  # a version's other commits
+    archives = {release: path for release, path in ARCHIVES.items() if not release.startswith(repeated)}
+    for release, path in archives.items():
         shutil.unpack_archive(path, tmp_path / release)
-    launch(REPOSITORY, tmp_path, find_program("stored_states.py"), "resume", *(f"{each}/states" for each in ARCHIVES))
-    for release in ARCHIVES:
+    launch(REPOSITORY, tmp_path, find_program("stored_states.py"), "resume", *(f"{each}/states" for each in archives))
+    for release in archives:
         for rank in range(2):
             then, now = (read(tmp_path / release / f"states/{mode}-{rank}.json") for mode in ("store", "resume"))
             assert now["losses"] == pytest.approx(then["losses"], rel=ROUNDING), release

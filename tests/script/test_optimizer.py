@@ -39,8 +39,8 @@ JOBS = {
 # each other, and run with and without MPI.
 WITH_AND_WITHOUT_MPI = ("two_nodes", "torchrun")
 USUAL_JOBS = {
-    **dict.fromkeys(("following", "frozen", "memory", "models", "optimizers", "weights"), ("one_node",)),
-    **dict.fromkeys(("compression", "option_matrix", "rescaling"), ("two_nodes",)),
+    **dict.fromkeys(("following", "frozen", "memory", "models", "optimizers", "rescaling", "weights"), ("one_node",)),
+    **dict.fromkeys(("compression", "option_matrix", "skipping"), ("two_nodes",)),
     **dict.fromkeys(("messages", "promise", "random_loops", "with_ddp"), ("torchrun",)),
 }
 LONG_CHECKS = ("option_matrix.every_combination",)  # only with --soak
@@ -104,7 +104,7 @@ def reasons_of_failures(checks, run):
 @pytest.mark.mpi
 def test_the_plain_example_runs(mpirun, soak):
     example = (REPOSITORY / "examples/three_lines.py").read_text()
-    done = mpirun(2, "-c", example if soak else example.replace("range(30)", "range(10)"))
+    done = mpirun(2, "-c", example if soak else example.replace("range(30)", "range(6)"))
     accuracy = float(re.search(r"accuracy ([\d.]+) %", done.stdout).group(1))
     assert accuracy > 90
     assert "own weights" not in done.stderr

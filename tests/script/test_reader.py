@@ -64,12 +64,12 @@ def train(loop, loader, state=None):
 @pytest.mark.parametrize(
     ("loop", "kind"), [*((by_intervals, kind) for kind in LOADERS), *((by_epochs, kind) for kind in list(LOADERS)[:3])]
 )
-def test_no_batch_is_repeated_within_a_pass_wherever_the_run_resumes(loop, kind):
+def test_no_batch_is_repeated_within_a_pass_wherever_the_run_resumes(loop, kind, soak):
     seen, states, ends = train(loop, LOADERS[kind]())
     assert ends == ([3, 6, 9, 12, 15, 18, 20] if loop is by_intervals else [4, 8, 12, 16, 20])
     assert sorted(seen[:17]) == sorted(seen[17:34]) == list(range(17))
     assert (seen[:17] != seen[17:34]) == (kind == "shuffled")
-    for step, state in states.items():
+    for step, state in list(states.items())[:: 1 if soak else 3]:
         assert train(loop, LOADERS[kind](), state)[0] == seen[2 * step :]
 
 

@@ -14,7 +14,7 @@ from simulation.scenarios import SCENARIOS
 pytestmark = pytest.mark.mpi
 
 COMMAND = ["-m", "tests.simulation"]
-QUICK_SEEDS, FIXED_SEEDS, NIGHTLY_SEEDS = 8, 50, 2000
+QUICK_SEEDS, FIXED_SEEDS, NIGHTLY_SEEDS = 4, 54, 2000
 NIGHTLY_PARTS = 4  # so that the workers of `pytest -n` share the seeds
 
 
@@ -44,8 +44,9 @@ def test_new_seeds_every_day(loaded_python, part):
     assert_all_hold(loaded_python, range(first, first + count))
 
 
-def test_scenarios(loaded_python):
-    assert_all_hold(loaded_python, SCENARIOS)
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenarios(loaded_python, name):
+    assert_all_hold(loaded_python, [name])
 
 
 @pytest.mark.slow
@@ -53,9 +54,10 @@ def test_no_scenario_depends_on_the_order_of_the_threads(loaded_python):
     simulate(loaded_python, [*SCENARIOS, "--schedule", 1])
 
 
-def test_every_invariant_finds_a_planted_bug(loaded_python):
-    lines = simulate(loaded_python, BUGS, status=1)
-    for name, bug in BUGS.items():
+def test_every_invariant_finds_a_planted_bug(loaded_python, soak):
+    bugs = BUGS if soak else dict(list(BUGS.items())[::8])
+    lines = simulate(loaded_python, bugs, status=1)
+    for name, bug in bugs.items():
         replay = f"Replay: python -m tests.simulation {bug.scenario} --plant {name} --verbose"
         assert any(line.startswith(f"{bug.invariant}: ") and line.endswith(replay) for line in lines), name
     assert {bug.invariant for bug in BUGS.values()} == set(INVARIANTS)

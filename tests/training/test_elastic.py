@@ -2,7 +2,6 @@
 
 import socket
 import subprocess
-import sys
 from functools import partial
 
 import numpy as np
@@ -163,12 +162,12 @@ def test_what_needs_a_fixed_group_is_refused(elastic, tmp_path, option):
     assert done.stderr.count("needs a fixed group") == 1 and not (tmp_path / "run").exists()
 
 
-def test_a_folder_belongs_to_one_job(tmp_path):
+def test_a_folder_belongs_to_one_job(loaded_python, tmp_path):
     run_folder.claim(tmp_path, False, "ours")
     (tmp_path / "config.yaml").touch()
     code = f"from horovod_dpsgd.training.storage.run_folder import *; folder = Path({str(tmp_path)!r}); "
     code += "claim(folder, False, 'ours'); print('joined'); claim(folder, True, 'other')"
-    done = run([sys.executable, "-c", code], HUNG, 1)
+    done = run([loaded_python, "-c", code], HUNG, 1)
     assert "joined" in done.stdout and "another job is writing" in done.stderr
     assert "already holds a run" in error_line(RecipeError, run_folder.claim, tmp_path, False, "other")
     (tmp_path / "checkpoints/step-00000001").mkdir(parents=True)

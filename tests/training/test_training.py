@@ -31,7 +31,7 @@ def checkpoint(folder: Path, step: int, rank: int) -> dict:
     return torch.load(folder / f"checkpoints/step-{step:08d}/learner-{rank:03d}.pt", weights_only=False)
 
 
-@pytest.mark.parametrize("n", [1, 4])
+@pytest.mark.parametrize("n", [1, 2, slow(4)])
 def test_run_folder_holds_what_is_promised(mpirun, tmp_path, n):
     options = [
         "--algo",
@@ -155,7 +155,7 @@ def test_a_run_that_has_not_learned_yet_can_be_gone_on_with(mpirun, tmp_path):
     assert result(tmp_path)["steps"] == 115
 
 
-@pytest.mark.parametrize(("algo", "n"), [("dpsgd", 4), ("ssgd", 3), slow("dpsgd", 16)])
+@pytest.mark.parametrize(("algo", "n"), [("dpsgd", 2), ("ssgd", 2), slow("dpsgd", 16)])
 def test_horovodrun_starts_learners(horovodrun, tmp_path, algo, n):
     options = ["--algo", algo, "--synthetic", "--max-steps", 6, "--batch-size", 48, "--output", tmp_path]
     horovodrun(n, f"localhost:{n}", "benchmarks/cv/train.py", *options)

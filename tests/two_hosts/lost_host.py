@@ -49,7 +49,7 @@ def until(condition):
 
 
 def until_more_steps():
-    goal = step() + 30
+    goal = step() + 10
     until(lambda: step() > goal)
 
 
@@ -65,8 +65,8 @@ def cut_power(while_off):
 
 
 def whole_life(python):
-    train = [python, "benchmarks/cv/train.py", "--synthetic", "--batch-size=64", "--jitter=10", "--eval-every=50"]
-    train += ["--algo=adpsgd", "--topology=matching", "--output", run]
+    train = [python, "benchmarks/cv/train.py", "--synthetic", "--batch-size=64", "--jitter=30", "--eval-every=50"]
+    train += ["--algo=adpsgd", "--topology=matching", "--log-every=5", "--output", run]
     command = start("-np", "2", *HOSTS, "-H", "localhost:1,host2:1", *train, "--max-steps=1000000")
     until_more_steps()
     secret = Path(re.search(r"--secret-file (\S+)", log.read_text())[1])

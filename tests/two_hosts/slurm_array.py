@@ -32,7 +32,8 @@ with Job(*sys.argv[1:]) as job:
     after = job.until_together(0, 1, gone=[gone])
     assert before - {gone} == {after[1 - leaving]["pid"]} and after[leaving]["began"] > 50
 
-    job.write("last", max(news["step"] for news in after) + 300)
+    job.write("last", max(news["step"] for news in after) + 80)
+    job.until(Path("dpsgd-1/done").exists)
     job.until(lambda: not output("squeue", "--noheader"))
-    assert output("scontrol", "show", "job").count("JobState=COMPLETED") == 2 and Path("dpsgd-1/done").exists()
+    assert output("scontrol", "show", "job").count("JobState=COMPLETED") == 2
     assert not Path("dpsgd-1/secret").stat().st_mode & 0o077 and "no secret" not in job.log

@@ -47,19 +47,20 @@ def test_a_run_that_has_measured_equals_one_with_the_printed_option(train):
     assert pinned["models"] < 0.4, "its steps, one coded mean and a sketch"
 
 
-def test_a_run_chooses_again_when_it_gets_more_hosts_and_then_resumes_exactly(train, tmp_path):
-    assert train("run", "--max-steps 2", hosts=1)["config"]["compression"] == "none"
+def test_a_run_chooses_again_when_it_gets_more_hosts_and_then_resumes_exactly(train, tmp_path, soak):
+    assert train("run", "--max-steps 2 --batch-size 24", hosts=1)["config"]["compression"] == "none"
     shutil.copytree(tmp_path / "run", tmp_path / "pinned")
     pinned = train("pinned", "--resume --resume-average --max-steps 4 --set compression=256")
     assert (pinned["ranks_per_learner"], pinned["config"]["auto_keys"]) == (2, ["ranks_per_learner"])
     assert pinned["models"] < 0.4, "the mean of the checkpoint does not cross the link"
 
-    grown = train("run", "--resume --resume-average --max-steps 9 --set checkpoint_every=6", "FITS=7", hosts=4)
+    hosts = 4 if soak else 3
+    grown = train("run", "--resume --resume-average --max-steps 7 --set checkpoint_every=5", "FITS=7", hosts=hosts)
     assert re.findall(MEASURED, grown["output"]) == ["7"]
     assert "topology doubling of 2 ranks each by one-sided MPI" in grown["output"]
-    shutil.rmtree(tmp_path / "run/checkpoints/step-00000009")
-    resumed = train("run", "--resume", "FITS=256", hosts=4)
-    assert "resuming after step 6;" in resumed["output"]
+    shutil.rmtree(tmp_path / "run/checkpoints/step-00000007")
+    resumed = train("run", "--resume", "FITS=256", hosts=hosts)
+    assert "resuming after step 5;" in resumed["output"]
     assert outcome(resumed) == outcome(grown)
 
 

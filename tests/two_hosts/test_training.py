@@ -2,7 +2,6 @@
 
 import json
 import re
-import shutil
 import sys
 
 import pytest
@@ -22,8 +21,8 @@ def test_every_algorithm_trains_on_both_hosts(loaded_python, tmp_path, soak, opt
         n, launcher = 2, ["horovodrun", "-np", "2", "-H", "host1:1,host2:1", "python"]
         if not soak:  # `python` must still be that of this environment, but a fork trains
             hand_over = f"import os, sys; assert sys.prefix == {sys.prefix!r}; os.execv(sys.argv[1], sys.argv[1:])"
-            launcher = [loaded_python, shutil.which("horovodrun"), *launcher[1:], "-c", hand_over, loaded_python]
-    short = ["--synthetic", "--max-steps", "30", "--output", str(tmp_path)]
+            launcher = [*launcher, "-c", hand_over, loaded_python]
+    short = ["--synthetic", "--max-steps", "30", "--batch-size", "200", "--output", str(tmp_path)]
     done = run_on_host1([*launcher, TRAIN, "--algo", *options, *short], timeout=HUNG)
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     ended = json.loads((tmp_path / "result.json").read_text())
@@ -69,14 +68,14 @@ def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout + done.stderr, json.loads((tmp_path / name / "result.json").read_text())
 
-    steps = 12 if soak else 6
+    steps = 12 if soak else 3
     output, whole = train("whole", steps)
     assert "2 learners of 2 ranks on 2 hosts, " in output
     assert "topology auto has chosen ranks_per_learner=2 with compression=16" in output
     weights = 784 * 1400 + 1400 + 1400 * 10 + 10
     assert 2 * whole["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 16, rel=0.01)
 
-    train("parts", 5)
+    train("parts", 5 if soak else 2)
     _, parts = train("parts", steps, "--resume", "--diagnostics", "--set", "diagnostics_samples=64")
     assert parts["heldout"] == whole["heldout"]
     assert parts["consensus_distance"] == whole["consensus_distance"] > 0

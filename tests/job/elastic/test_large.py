@@ -28,7 +28,7 @@ def many_files():
 
 @pytest.mark.usefixtures("many_files")
 def test_what_a_learner_sends_and_its_threads_do_not_grow_with_the_job(monkeypatch, soak):
-    learners = 64 if soak else 32
+    learners = 64 if soak else 20
     weights, sent = torch.randn(16 * learners), {"reply": Counter(), "mean": Counter()}
 
     def post(peer, message, whole=Peer.post):

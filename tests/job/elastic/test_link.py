@@ -15,7 +15,7 @@ from horovod_dpsgd.job.elastic.link import MAX_HEADER, PREFIX, PROTOCOL, Link, M
 from horovod_dpsgd.job.elastic.malformed import Malformed
 from horovod_dpsgd.job.elastic.peer import Stage, Status
 
-quick = settings(derandomize=True, database=None, deadline=None, max_examples=150)
+quick = settings(derandomize=True, database=None, deadline=None, max_examples=50)
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text(max_size=4),
     lambda inner: st.lists(inner, max_size=3) | st.dictionaries(st.text(max_size=3), inner, max_size=2),

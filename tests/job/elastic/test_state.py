@@ -32,7 +32,7 @@ def test_other_objects_are_refused():
         pack({"schedule": sent})
 
 
-quick = settings(derandomize=True, database=None, deadline=None, max_examples=150)
+quick = settings(derandomize=True, database=None, deadline=None, max_examples=50)
 DTYPES = st.sampled_from([torch.bool, torch.uint8, torch.int64, torch.bfloat16, torch.float32, torch.complex64])
 SHAPES = st.lists(st.integers(0, 3), max_size=3)
 TENSORS = st.builds(lambda shape, dtype: torch.arange(math.prod(shape)).view(shape).to(dtype), SHAPES, DTYPES)

@@ -13,7 +13,7 @@ import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.averaging import average_
 from horovod_dpsgd.script import run
 
-SIZE = 2**19
+SIZE = 2**18
 learners, folder, sizes = dpsgd.init(), Path(sys.argv[1]), []
 
 

@@ -10,7 +10,8 @@ from torch.optim.lr_scheduler import ExponentialLR
 import horovod_dpsgd as dpsgd
 from tests.support.forms import IS_LONG
 
-Muon = getattr(torch.optim, "Muon", torch.optim.RMSprop)
+# Rescaling Muon begins with trial steps, which take long. tests/examples/test_gpt.py has it in a list
+Muon = getattr(torch.optim, "Muon", torch.optim.RMSprop) if IS_LONG else torch.optim.RMSprop
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(dpsgd.rank())
 STEPS = 30 if IS_LONG else 14

@@ -9,6 +9,7 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from conftest import slow
 
 from benchmarks.asr.loading import corpora as speech
 from benchmarks.common.loading.rules import Rules
@@ -81,7 +82,7 @@ def assert_follows_the_rules(kind, folder, reading, root):
         assert (train, heldout) == (sorted(folder.train), sorted(folder.heldout))
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", [0, 1, *map(slow, range(2, SEEDS))])
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_folder_is_read_by_the_rules_and_a_stored_run_as_by_its_release(tmp_path, capsys, name, seed):
     kind, folder = generate(name, seed)

@@ -34,7 +34,8 @@ def test_a_learner_that_has_paused_neither_sets_the_job_back_nor_overshoots(load
     ("keywords", "ranks", "disks"),
     [
         (SYNCHRONOUS, 1, "shared"),
-        (ASYNCHRONOUS, 2, "one lost"),
+        (ASYNCHRONOUS, 1, "one lost"),
+        slow(ASYNCHRONOUS, 2, "one lost"),
         slow(SYNCHRONOUS, 2, "one lost"),
         slow(ASYNCHRONOUS, 1, "own"),
     ],

@@ -84,6 +84,8 @@ algorithms.base.checksum = lambda _: 0  # a mock would keep the weights alive
 # cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch
 mock.patch("horovod_dpsgd.gossip.codecs.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
 mock.patch("horovod_dpsgd.algorithms.rescaling.slow_momentum.START_STEP", 0).start()
+if not IS_LONG:
+    del CASES["bfloat16"], CASES["compressed"]
 for case, arguments in CASES.items():
     gc.collect()  # or the buffers of the last case would be freed during this one
     costs = measure(**arguments)

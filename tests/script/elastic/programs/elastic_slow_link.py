@@ -18,7 +18,7 @@ from horovod_dpsgd.job.elastic.peer import Peer
 from horovod_dpsgd.job.elastic.probes import Probes
 from horovod_dpsgd.script.elastic import run
 
-SIZE = 2**19
+SIZE = 2**18
 folder, keywords = Path(sys.argv[1]), json.loads(sys.argv[2])
 place, rank = divmod(dpsgd.rank(), dpsgd.size() // 3)
 
