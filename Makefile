@@ -17,9 +17,9 @@ unexport PYTHONDONTWRITEBYTECODE
 
 IN_VENV = . .venv/bin/activate &&
 
-# Two more than there are cores: learners wait a lot. tests/conftest.py groups and orders the tests.
+# One more than there are cores: learners wait a lot. tests/conftest.py groups and orders the tests.
 # If OMP_NUM_THREADS is set, nproc prints that instead of the number of cores.
-WORKERS = $$(($$(env -u OMP_NUM_THREADS nproc) + 2))
+WORKERS = $$(($$(env -u OMP_NUM_THREADS nproc) + 1))
 PYTEST = $(IN_VENV) python -m pytest -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
 
 # Where `make quick` looks for tests. Collecting those of the programs and frameworks would take much of its time.

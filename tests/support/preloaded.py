@@ -21,7 +21,7 @@ import sys
 import weakref
 from pathlib import Path
 
-from allocation import reuse_memory, use_huge_pages
+from huge_pages import use_huge_pages
 
 from benchmarks.measurements.harness.fork_server import ForkServer
 from horovod_dpsgd.elastic.startup.sitecustomize import write_whole_lines
@@ -45,7 +45,6 @@ def serve() -> list[str]:
     _skip_finalizers_at_exit()
     # Otherwise a learner's first garbage collection would write to all loaded objects, and so copy their memory
     gc.freeze()
-    reuse_memory()
     use_huge_pages()
     gc.enable()
     listener = socket.socket(fileno=0)

@@ -1,19 +1,9 @@
-"""Trades memory for time in the processes of the tests, which are short-lived and have much loaded."""
+"""Makes the forks of a process cheaper, once it has loaded PyTorch."""
 
 import ctypes
-import gc
 from pathlib import Path
 
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # <malloc.h>
 MADV_COLLAPSE = 25  # <linux/mman.h>
-
-
-def reuse_memory() -> None:
-    """Makes malloc keep freed blocks, which it would have to page in again, and collects garbage less often."""
-    mallopt = ctypes.CDLL(None).mallopt
-    mallopt(M_MMAP_THRESHOLD, 2**25)
-    mallopt(M_TRIM_THRESHOLD, 2**27)
-    gc.set_threshold(20_000)
 
 
 def use_huge_pages() -> None:
