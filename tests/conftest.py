@@ -18,7 +18,6 @@ from pathlib import Path
 import pytest
 import simulated_gpu
 from support.cpu_time import CpuTime
-from support.huge_pages import use_huge_pages
 
 from benchmarks.measurements.harness import mpi
 from horovod_dpsgd.system import cgroups, launching
@@ -77,7 +76,6 @@ def pytest_collection():
         return (yield)
     finally:
         gc.freeze()
-        use_huge_pages()
         gc.enable()
 
 

@@ -114,6 +114,7 @@ def test_deaths_leave_nothing_behind(job, soak):
         looks = [job.until_together(0, 1, 2)[0] for _ in range(3)]  # one may count a rendezvous connection
         return {key: min(news[key] for news in looks) for key in ("pid", "threads", "files", "memory")}
 
+    job.write("measure")
     job.start("--learners", 3, "--silence", 2 if soak else 10)
     job.until_together(0, 1, 2)
     before, after = held_after(10 if soak else 2), held_after(200 if soak else 4)

@@ -21,8 +21,6 @@ import sys
 import weakref
 from pathlib import Path
 
-from huge_pages import use_huge_pages
-
 from benchmarks.measurements.harness.fork_server import ForkServer
 from horovod_dpsgd.elastic.startup.sitecustomize import write_whole_lines
 from horovod_dpsgd.system.processes import end_with_parent, uncaught_exception
@@ -45,7 +43,6 @@ def serve() -> list[str]:
     _skip_finalizers_at_exit()
     # Otherwise a learner's first garbage collection would write to all loaded objects, and so copy their memory
     gc.freeze()
-    use_huge_pages()
     gc.enable()
     listener = socket.socket(fileno=0)
     server, folder = ForkServer(listener), os.path.dirname(listener.getsockname())

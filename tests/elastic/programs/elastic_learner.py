@@ -10,6 +10,8 @@ With the keyword `every` the library keeps the checkpoint, in the folder `kept`.
 It fits a linear function. Every learner starts from other weights, and checks its learning rate in every step.
 """
 
+import ctypes
+import gc
 import json
 import os
 import signal
@@ -107,6 +109,14 @@ def write(name, store):
     file(str(os.getpid())).rename(file(name))
 
 
+def memory_in_use():
+    """Leaves out what comes and goes with timing: garbage, freed blocks, and the pages of files."""
+    gc.collect()
+    ctypes.CDLL(None).malloc_trim(0)
+    _, resident, of_files, *_ = map(int, Path("/proc/self/statm").read_text().split())
+    return (resident - of_files) * os.sysconf("SC_PAGE_SIZE")
+
+
 def rate(step):
     return 1 + 0.1 * (step % 7)
 
@@ -151,7 +161,7 @@ with optimizer.checkpointing(file("kept"), every) if every else nullcontext():
                     write(f"{place}.pt", partial(torch.save, [optimizer.state_dict(), scheduler.state_dict()]))
             news |= {"step": step, "present": present, "threads": threading.active_count()}
             news["files"] = len(os.listdir("/proc/self/fd"))
-            news["memory"] = int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+            news["memory"] = memory_in_use() if file("measure").exists() else None
             write(f"{place}.json", lambda path, news=news: path.write_text(json.dumps(news)))
         time.sleep(0.02 * (step > 50))  # once it has learned, it leaves the cores to other tests
 
