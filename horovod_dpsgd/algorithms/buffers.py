@@ -56,7 +56,7 @@ class BufferBroadcast:
 
     def after_backward(self) -> None:
         """Broadcast for the next pass, instead of `before_forward`. One rank alone may call a module without DDP."""
-        if self._last_pass == self._gradients.last_pass:  # this one went through another model
+        if self._last_pass == self._gradients.last_pass:  # the backward pass has reached none of our parameters
             return
         self._last_pass = self._gradients.last_pass
         if not self.module.training or self._gradients.is_paused or devices.is_capturing():

@@ -379,8 +379,10 @@ class Recipe(BaseModel):
         """Return how far `min_rank_batch` may raise the batch. In a given number of epochs, that costs steps."""
         if self.enough_steps is None:
             return math.inf
-        if self.epochs is None:  # all weights of a large model would overfit the samples that a larger batch repeats
-            return samples / self.max_steps if self.shard_model and self.max_steps else math.inf
+        if self.epochs is None:
+            if self.shard_model and self.max_steps:
+                return samples / self.max_steps  # a larger batch would repeat samples, which a large model overfits
+            return math.inf
         steps = min(self.enough_steps, self.max_steps or self.enough_steps)
         return samples / math.ceil(steps / self.epochs)
 

@@ -5,6 +5,7 @@
     cut           a place that the others cannot reach    PLACE.do      one of `ACTS`, to do before the next step
 
 A PLACE.WHERE that says "wake" makes it sleep until the file `wake` exists.
+If the file `measure` exists, it reports its memory too.
 With the keyword `every` the library keeps the checkpoint, in the folder `kept`.
 
 It fits a linear function. Every learner starts from other weights, and checks its learning rate in every step.
@@ -163,7 +164,8 @@ with optimizer.checkpointing(file("kept"), every) if every else nullcontext():
             news["files"] = len(os.listdir("/proc/self/fd"))
             news["memory"] = memory_in_use() if file("measure").exists() else None
             write(f"{place}.json", lambda path, news=news: path.write_text(json.dumps(news)))
-        time.sleep(0.02 * (step > 50))  # once it has learned, it leaves the cores to other tests
+        if step > 50:  # once it has learned, it leaves the cores to other tests
+            time.sleep(0.02)
 
 with optimizer.averaged():
     fault("end")
