@@ -59,7 +59,7 @@ class BufferBroadcast:
         if self._last_pass == self._gradients.last_pass:  # the backward pass has reached none of our parameters
             return
         self._last_pass = self._gradients.last_pass
-        if not self.module.training or self._gradients.is_paused or devices.is_capturing():
+        if self._gradients.is_paused or devices.is_capturing():
             return
         if self._gradients.synchronize(Phase.BUFFERS).phase == Phase.BUFFERS:
             self.broadcast()

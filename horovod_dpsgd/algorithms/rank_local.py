@@ -48,7 +48,7 @@ def unclaimed(model: nn.Module) -> set[int]:
     """Return the ids of the unclaimed parameters. Their gradients are never averaged."""
     found = _of_model.get(model, {})
     if found:
-        for key in found.keys() & {id(p) for optimizer in _optimizers for p in parameters_of(optimizer)}:
+        for key in found.keys() & _held_by_wrapped_optimizers():
             found.pop(key).hook.remove()
     return set(found)
 
@@ -76,17 +76,30 @@ def find(model: nn.Module, ranks: Learners, has_trained: bool) -> set[int]:
 
 
 def untrained(model: nn.Module, ranks: Learners) -> dict[str, Tensor]:
-    """Return the unclaimed parameters that no optimizer holds, such as a backbone below a trained head. Collective."""
+    """Return the unclaimed parameters that no rank trains, such as a backbone below a trained head. Collective."""
     ids = unclaimed(model)
     if not ids:
         return {}
-    # Nothing leads from a parameter to its optimizer. `isinstance` would wake lazy objects
-    optimizers = [each for each in gc.get_objects() if torch.optim.Optimizer in type(each).__mro__]
-    ids -= {id(p) for each in optimizers for group in vars(each).get("param_groups", ()) for p in group["params"]}
-    ids -= ddp.ignored(model)
+    ids -= _held_by_local_optimizers() | ddp.ignored(model)
     named = {name: p for name, p in model.named_parameters() if id(p) in ids}
     common = set.intersection(*ranks.gather({(name, p.shape) for name, p in named.items()}))
     return {name: p for name, p in named.items() if (name, p.shape) in common}
+
+
+def _held_by_wrapped_optimizers() -> set[int]:
+    return {id(p) for optimizer in _optimizers for p in parameters_of(optimizer)}
+
+
+def _held_by_local_optimizers() -> set[int]:
+    """An optimizer that shares parameters with a wrapped one is not local: it is for another stage of the training."""
+    wrapped = _held_by_wrapped_optimizers()
+    ids: set[int] = set()
+    for each in gc.get_objects():  # nothing leads from a parameter to its optimizer
+        if torch.optim.Optimizer in type(each).__mro__:  # `isinstance` would wake lazy objects
+            held = {id(p) for group in vars(each).get("param_groups", ()) for p in group["params"]}
+            if held.isdisjoint(wrapped):
+                ids |= held
+    return ids
 
 
 @torch.no_grad()

@@ -27,7 +27,7 @@ from horovod_dpsgd.pytorch.tensors import is_wrapper
 from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.state.frozen_weights import SavedWeights, fingerprint_functions
 from horovod_dpsgd.script.state.progress import Progress
-from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.script.warnings import listed, log
 from horovod_dpsgd.upgrade import DECENTRALIZED
 
 # The checksums of tensors when the optimizer of their model was closed. PyTorch's count of writes to a tensor misses
@@ -229,7 +229,7 @@ class StateSync:
         if differ:
             algorithm.broadcast_weights()
         if not first.weights_may_differ:
-            has_kept &= _broadcast_untrained(algorithm)
+            has_kept &= _broadcast_untrained(algorithm, has_loaded=differ)
         if differ or shares_state:
             broadcast_state(algorithm)
         if shares_state or not first.weights_may_differ:
@@ -237,13 +237,29 @@ class StateSync:
         return has_kept
 
 
-def _broadcast_untrained(algorithm: Adaptable) -> bool:
-    """Broadcast the unclaimed parameters that no rank trains, and return whether this rank has kept its values."""
-    untrained = rank_local.untrained(algorithm.model, algorithm.learners)
+def _broadcast_untrained(algorithm: Adaptable, has_loaded: bool) -> bool:
+    """Broadcast the unclaimed parameters that no rank trains, and return whether this rank has kept its values.
+
+    The constructor cannot do it, since a script may create the optimizer of its rank-local parameters afterwards.
+
+    Args:
+        has_loaded: Whether rank 0 has loaded a checkpoint since, so that they are expected to differ.
+    """
+    learners = algorithm.learners
+    untrained = rank_local.untrained(algorithm.model, learners)
+    if not untrained:
+        return True
     before = checksum(untrained.values())
-    if untrained:
-        broadcast_parameters(untrained, algorithm.learners)
-    return checksum(untrained.values()) == before
+    broadcast_parameters(untrained, learners)
+    has_kept = checksum(untrained.values()) == before
+    were_equal = all(learners.gather(has_kept))
+    if not were_equal and not has_loaded and learners.rank == 0:
+        log.warning(
+            "%s differed between ranks until now, and no optimizer trains them. If the script has cached their "
+            "outputs, those are outdated: freeze or broadcast these parameters before you wrap the optimizer",
+            listed(list(untrained)),
+        )
+    return has_kept
 
 
 def _fingerprint(state: dict[str, Any], of: Callable[[Tensor], int] = fingerprint) -> int:

@@ -141,6 +141,7 @@ def check_scripts_of_0_10_0():
     for loads in (False, True):
         torch.manual_seed(0 if loads else RANK)
         model = Centered().layers
+        _for_a_later_stage = adamw(model)
         optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, backward_passes_per_step=2, **OPTIONS)
         if loads and RANK == 0:
             model[0].load_state_dict(Centered().layers[0].state_dict())
@@ -184,6 +185,7 @@ def accelerate(options, folder, resumes):
             module(rows)
             module.center.copy_(center)
             accelerator.backward(torch.ones((), requires_grad=True))  # as for a probe that was not prepared
+            module.eval()  # and the script forgets to switch back
         accelerator.wait_for_everyone()
         if step + 1 == SAVED:
             accelerator.save_state(folder)
