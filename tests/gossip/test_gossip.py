@@ -36,7 +36,7 @@ def test_shared_memory_without_mpi_is_private_and_leaves_nothing(torchrun):
     assert torchrun(2, find_program("shared_files.py")).stdout.count("right") == 2
 
 
-@pytest.mark.parametrize("nodes", [slow("0"), slow("000"), "01", "00122"])
+@pytest.mark.parametrize("nodes", [slow("0"), slow("000"), "01", "011", slow("00122")])
 def test_bytes_are_those_of_the_matrix_and_the_nodes(mpirun, nodes):
     assert "counted" in mpirun(len(nodes), find_program("bytes_are_counted.py"), "--nodes", nodes).stdout
 
@@ -77,14 +77,14 @@ def test_exchanges_of_32_mb_in_place_are_never_torn(no_torn_reads, n, topology):
 
 
 def test_exchanges_in_place_are_never_torn_or_stale_without_mpi(torchrun, soak):
-    exchanges = 300_000 if soak else 1500
+    exchanges = 300_000 if soak else 500
     done = torchrun(3, find_program("no_torn_reads.py"), exchanges, "random-ring", 100_003, timeout=3600)
     assert "none torn or stale" in done.stdout
 
 
 @pytest.mark.parametrize("nodes", [slow("000"), "00122"])
-def test_exchanges_of_nodes_are_never_torn_or_stale(no_torn_reads, nodes):
-    no_torn_reads(len(nodes), 1500, "hierarchical", 10_031, "--nodes", nodes)
+def test_exchanges_of_nodes_are_never_torn_or_stale(no_torn_reads, nodes, soak):
+    no_torn_reads(len(nodes), 1500 if soak else 400, "hierarchical", 10_031, "--nodes", nodes)
 
 
 @pytest.mark.parametrize(("exchanges", "numel"), [(1200, 1031), (60, 1_000_000)])

@@ -316,8 +316,8 @@ def test_a_group_gets_no_noise_from_one_with_larger_updates():
 
 
 @pytest.mark.parametrize("mask", [-torch.inf, torch.finfo(torch.float32).min])
-def test_masks_stay_and_their_neighbours_are_averaged(mask):
-    job = Job()
+def test_masks_stay_and_their_neighbours_are_averaged(mask, soak):
+    job = Job(size=4 if soak else 2)
     job.disturb(0.01)
     for weights in job.weights:
         weights[3][::2] = mask
@@ -345,7 +345,9 @@ def test_bfloat16_weights_agree_up_to_their_rounding():
     assert job.distance() < 0.02 and (job.table().mean(0) - mean).square().mean().sqrt() < 0.01
 
 
-@pytest.mark.parametrize(("name", "size", "sparsity"), [("matching", 2, 0.9), ("matching", 6, 0.5), ("ring", 4, 0.01)])
+@pytest.mark.parametrize(
+    ("name", "size", "sparsity"), [("matching", 2, 0.9), slow("matching", 6, 0.5), ("ring", 4, 0.01)]
+)
 def test_pruned_weights_stay_zero_and_the_others_come_together_at_their_mean(name, size, sparsity):
     job = Job(size, ratio=16, name=name)
     job.train(10, 0.9)

@@ -43,7 +43,7 @@ def test_trainer_gives_every_token_the_same_weight(mpirun, tmp_path):
 
 
 @pytest.mark.mpi
-def test_accelerate(mpirun, tmp_path):
+def test_accelerate(mpirun, tmp_path, soak):
     pytest.importorskip("accelerate")
     done = mpirun(2, find_program("framework_accelerate.py"), tmp_path)
     check_the_example_learned(done)
@@ -51,7 +51,7 @@ def test_accelerate(mpirun, tmp_path):
 
 
 @pytest.mark.mpi
-def test_lightning(mpirun, tmp_path):
+def test_lightning(mpirun, tmp_path, soak):
     pytest.importorskip("lightning")
     done = mpirun(2, find_program("framework_lightning.py"), tmp_path)
     check_the_example_learned(done)

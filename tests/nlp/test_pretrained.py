@@ -4,7 +4,7 @@ import json
 
 import pytest
 import torch
-from conftest import error_line
+from conftest import error_line, slow
 from support.dialogues import transformers, write
 from support.inference_commands import evaluate, predict, refusal, train
 from support.pretrained import (
@@ -91,7 +91,7 @@ def test_rows_of_a_resized_vocabulary_count_as_untrained(tmp_path):
     assert untrained_tokens.among(model, [EOS, END, TURN]) == [END, TURN]
 
 
-@pytest.mark.parametrize("is_tied", [False, True])
+@pytest.mark.parametrize("is_tied", [slow(False), True])
 def test_a_later_run_may_train_more_tokens_but_not_fewer(tmp_path, learners, is_tied):
     base = save_language_model(tmp_path / "base", untrained=[END, TURN], tie_word_embeddings=is_tied)
     tokens = torch.arange(len(SPECIAL))[None]

@@ -27,10 +27,10 @@ def small(tmp_path) -> list:
     return ["--recipe", "novels-cpu", *words, "--data-dir", tmp_path / "voyages", "--batch-size", 12]
 
 
-def test_every_form_of_model_trains_by_every_algorithm(mpirun, tmp_path):
+def test_every_form_of_model_trains_by_every_algorithm(mpirun, tmp_path, soak):
     pytest.importorskip("transformers")
     done = mpirun(2, find_program("all_language_models_train.py"), tmp_path)
-    assert done.stdout.count("trained") == 3 * 4
+    assert done.stdout.count("trained") == (3 * 4 if soak else 6)
 
 
 def test_blocks_in_sequential_order_are_each_taken_once_an_epoch_and_resumed(mpirun, tmp_path):

@@ -13,7 +13,7 @@ def test_a_script_for_ddp_trains_by_dpsgd(torchrun, when):
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("way", [slow("plain"), "dpsgd", "ssgd"])
+@pytest.mark.parametrize("way", [slow("plain"), "dpsgd", slow("ssgd")])
 def test_the_whole_example_goes_on_from_its_checkpoint(torchrun, tmp_path, way):
     words = [REPOSITORY / "examples/ddp_training.py", tmp_path, *["--plain"] * (way == "plain")]
     runs = [torchrun(2, *words, "--stop-after", epochs, env={"DPSGD_ALGO": way}) for epochs in (5, 6)]

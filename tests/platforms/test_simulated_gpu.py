@@ -37,7 +37,7 @@ def check_ended_in_order(done, learners):
     [(4, "ddp"), (4, "sharded"), (2, "plain --host-each"), (2, "late"),
      (3, "nan,capture"), (2, "mixed_dtypes,registered,coded"), (1, "moments,slow_momentum,coding_thread")],
 )  # fmt: skip
-def test_scripts_follow_the_equation(torchrun, learners, scene):
+def test_scripts_follow_the_equation(torchrun, learners, scene, soak):
     check_ended_in_order(torchrun(learners, *SCENES, *scene.split()), learners)
 
 

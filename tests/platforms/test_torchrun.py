@@ -1,12 +1,11 @@
 """Jobs of torchrun end as those of mpirun do, and need no MPI. Other programs are run by both, each in its own test."""
 
 import json
-import subprocess
 import sys
 from types import SimpleNamespace
 
 import pytest
-from conftest import HUNG, REPOSITORY, environment, find_program, slow
+from conftest import HUNG, REPOSITORY, find_program, run, slow
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState
 
 from horovod_dpsgd.algorithms.gradients_ddp import FIRST_COMPRESSED, ByDDP
@@ -100,13 +99,11 @@ def test_before_power_sgd_compresses_whole_gradients_are_counted():
     assert ByDDP.compression(gradients, FIRST_COMPRESSED + 1) == 1
 
 
-def test_a_single_learner_needs_no_mpi_library():
+def test_a_single_learner_needs_no_mpi_library(loaded_python, soak):
     """MPI4PY_LIBMPI names a library that is not there."""
     code = "import horovod_dpsgd as d; print(d.size(), d.init().group.name)"
-    env = environment() | {"MPI4PY_LIBMPI": "/nowhere"}
-    done = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, env=env, timeout=HUNG, check=True
-    )
+    python = sys.executable if soak else loaded_python
+    done = run([python, "-c", code], HUNG, 0, env={"MPI4PY_LIBMPI": "/nowhere"})
     assert done.stdout.strip() == "1 none: one learner"
 
 

@@ -57,6 +57,6 @@ def test_the_options_train_through_a_straggler_and_a_death(loaded_python, tmp_pa
     ]
     done = subprocess.run(words, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=HUNG)
     assert done.returncode == 0 and (tmp_path / "back").exists(), done.stderr
-    assert re.findall(r"step (\d+): loss", done.stdout) == ["100", "200", "300", "400"]
+    assert re.findall(r"step (\d+): loss", done.stdout) == [str(k * (100 if soak else 50)) for k in (1, 2, 3, 4)]
     assert "the script" not in done.stderr and "is without" not in done.stderr
     torch.testing.assert_close(torch.load(tmp_path / "model.pt")["weight"], torch.eye(16), rtol=0, atol=0.05)

@@ -111,11 +111,11 @@ dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model).c
 """
 
 
-def test_a_script_is_warned_if_an_rdma_card_is_idle(loaded_python, tmp_path):
+def test_a_script_is_warned_if_an_rdma_card_is_idle(loaded_python, tmp_path, soak):
     for card, state in {"mlx5_0": "1: DOWN", "mlx5_1": "4: ACTIVE"}.items():
         (tmp_path / "infiniband" / card / "ports/1").mkdir(parents=True)
         (tmp_path / "infiniband" / card / "ports/1/state").write_text(state)
-    output = under_ucx("ob1", ONE_NETWORK, loaded_python, "-c", IDLE_CARD, tmp_path)
+    output = under_ucx("ob1", ONE_NETWORK, loaded_python, "-c", IDLE_CARD, tmp_path, each=2 if soak else 1)
     assert output.count("weights cross between hosts by TCP, and do not use RDMA on mlx5_1: ") == 1
 
 

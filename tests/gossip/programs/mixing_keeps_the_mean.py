@@ -17,6 +17,7 @@ from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 from tests.support import problems
+from tests.support.forms import IS_LONG
 
 ctypes.CDLL(None).mallopt(-6, 128)  # M_PERTURB: memory that nobody has written holds huge numbers
 mpi.LARGEST = 100  # bytes, so that weights travel in several messages
@@ -142,7 +143,8 @@ def check_16_bit_sums(learners: Learners) -> None:
     makers = dict.fromkeys(ALL, gossip.create)
     makers["complete, summed"] = gossip.AllReduceExchange
     makers["complete, rounded"] = partial(gossip.create, codec=True)
-    for (name, make), dtypes in itertools.product(makers.items(), NARROW):
+    narrow = NARROW if IS_LONG or problems.DEVICE == "cpu" else NARROW[:1]
+    for (name, make), dtypes in itertools.product(makers.items(), narrow):
         if "rounded" in name and set(dtypes) != {torch.bfloat16}:
             continue
         problems.seed(learners.rank)

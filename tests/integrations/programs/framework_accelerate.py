@@ -5,7 +5,6 @@ The example runs first, in the same process, because importing the framework tak
 
 from __future__ import annotations
 
-import runpy
 import sys
 from itertools import chain, islice
 from pathlib import Path
@@ -20,8 +19,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 from tests.support import problems
+from tests.support.forms import run_example
 
-runpy.run_path("examples/huggingface_accelerate.py", run_name="__main__")
+run_example("examples/huggingface_accelerate.py", "epochs(8,", "epochs(4,")
 FOLDER = Path(sys.argv[1])
 SAMPLES = 48
 

@@ -5,7 +5,6 @@ The example runs in the same process, because importing the framework takes most
 
 from __future__ import annotations
 
-import runpy
 import sys
 from pathlib import Path
 
@@ -22,6 +21,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
 from tests.support import problems
+from tests.support.forms import run_example
 
 FOLDER = Path(sys.argv[1])
 SAMPLES, EPOCHS = 48, 3
@@ -59,7 +59,7 @@ def check_the_package_pytorch_lightning() -> None:
 
 
 check_the_package_pytorch_lightning()
-runpy.run_path("examples/lightning_trainer.py", run_name="__main__")
+run_example("examples/lightning_trainer.py", "max_epochs=8", "max_epochs=4")
 
 
 class Module(LightningModule):

@@ -14,6 +14,7 @@ from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from tests.support import problems
+from tests.support.forms import IS_LONG
 
 STEPS = 3
 ALGORITHMS = {"ssgd": {}, "ssgd-star": {"noise_std": 0.001}, "dpsgd": {}, "adpsgd": {}}
@@ -32,6 +33,8 @@ MODELS = {
 }
 for model, options in MODELS.items():
     for algo, keys in ALGORITHMS.items():
+        if not IS_LONG and model != "gpt2" and algo != "dpsgd":
+            continue
         recipe = Recipe(
             task="text", model=model, model_options=options, data_options={"block_size": 16, "vocabulary": 300},
             algo=algo, **keys, optimizer="adam", lr=1e-3, clip_norm=0.25, batch_size=2 * learners.size, max_steps=STEPS,

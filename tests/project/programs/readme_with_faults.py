@@ -9,6 +9,9 @@ import torch
 from torch.utils.data import DataLoader, DistributedSampler
 
 import horovod_dpsgd as dpsgd
+from tests.support.forms import IS_LONG
+
+INTERVAL = 100 if IS_LONG else 50
 
 died, back = Path("died"), Path("back")
 
@@ -18,7 +21,7 @@ def step_with_faults(optimizer):
     optimizer.step()
     if dpsgd.rank() == 0 and died.exists():
         back.touch()
-    elif dpsgd.rank() == 0 and optimizer.algorithm.step > 120:
+    elif dpsgd.rank() == 0 and optimizer.algorithm.step > 1.2 * INTERVAL:
         died.touch()
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -26,13 +29,13 @@ def step_with_faults(optimizer):
 torch.manual_seed(0)
 data, model = torch.randn(4000, 16), torch.nn.Linear(16, 16)
 
-adamw = torch.optim.AdamW(model.parameters(), lr=0.01)
+adamw = torch.optim.AdamW(model.parameters(), lr=1 / INTERVAL)
 optimizer = dpsgd.DecentralizedOptimizer(adamw, model, rescale_updates=True, asynchronous=True, compression="auto")
 sampler = DistributedSampler(data, num_replicas=dpsgd.size(), rank=dpsgd.rank())
 loader = DataLoader(data, batch_size=32, sampler=sampler)
 
-with optimizer.checkpointing("runs/job", every=200):
-    for interval in optimizer.intervals(400, loader, every=100):
+with optimizer.checkpointing("runs/job", every=2 * INTERVAL):
+    for interval in optimizer.intervals(4 * INTERVAL, loader, every=INTERVAL):
         for _, batch in interval:
             optimizer.zero_grad()
             torch.nn.functional.mse_loss(model(batch), batch).backward()

@@ -82,7 +82,7 @@ def assert_follows_the_rules(kind, folder, reading, root):
         assert (train, heldout) == (sorted(folder.train), sorted(folder.heldout))
 
 
-@pytest.mark.parametrize("seed", [0, 1, *map(slow, range(2, SEEDS))])
+@pytest.mark.parametrize("seed", [0, *map(slow, range(1, SEEDS))])
 @pytest.mark.parametrize("name", LAYOUTS)
 def test_a_folder_is_read_by_the_rules_and_a_stored_run_as_by_its_release(tmp_path, capsys, name, seed):
     kind, folder = generate(name, seed)

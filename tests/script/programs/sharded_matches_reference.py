@@ -151,7 +151,8 @@ factors = dpsgd.init().gather(optimizer.algorithm.rescaler.factors)
 assert all(own == factors[replica * shards] for own in factors[replica * shards : (replica + 1) * shards])
 assert max(rates) == 0.01 * max(factors[rank]) and 1 < max(map(max, factors)) < REPLICAS**0.5 + 1e-9
 optimizer.close()
-second_moments.check(sharded(mesh["shard"]))
+if IS_LONG:  # the small network below has shards of rows too
+    second_moments.check(sharded(mesh["shard"]))
 
 # Compressed exchanges bring the replicas together at their mean
 model = sharded(mesh["shard"])

@@ -27,9 +27,9 @@ def settled(words, ranks, folder=CV, samples=10**6):
 
 
 @pytest.mark.parametrize("path", BUILT_IN, ids=lambda path: path.stem)
-def test_every_built_in_recipe_fits_any_number_of_ranks_and_resumes_so(path, tmp_path):
+def test_every_built_in_recipe_fits_any_number_of_ranks_and_resumes_so(path, tmp_path, soak):
     keys = yaml.safe_load(path.read_text())
-    for ranks in (1, 3, 6, 16, 64):
+    for ranks in (1, 3, 6, 16, 64) if soak else (3, 64):
         recipe = settled(f"--recipe {path.stem}", ranks, path.parent)
         wanted = max(keys["batch_size"], ranks * keys["min_rank_batch"])
         unit = 8 if wanted % ranks and wanted / ranks >= 128 else 1

@@ -23,6 +23,7 @@ from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.pytorch import process_groups
 from tests.script.programs import second_moments
+from tests.support.forms import IS_LONG
 
 if "OMPI_COMM_WORLD_RANK" in os.environ or "PMI_RANK" in os.environ:
     os.environ["LOCAL_RANK"] = str(dpsgd.local_rank())
@@ -91,14 +92,18 @@ def ddp() -> None:
     check_with_mean(model.module, optimizer, expected())
     assert count("communicators") == communicators + 1
     optimizer.close()
-    for name, dtype, compression, tolerance in [
-        ("ring", torch.float32, "none", 1e-5),
+    cases = [
         ("complete", torch.float32, "none", 1e-5),
         ("matching", torch.bfloat16, "none", 0.03),
-        ("ring", torch.bfloat16, "none", 0.03),
-        ("complete", torch.bfloat16, "none", 0.03),
         ("ring", torch.float32, "bfloat16", 0.02),
-    ]:
+    ]
+    if IS_LONG:
+        cases += [
+            ("ring", torch.float32, "none", 1e-5),
+            ("ring", torch.bfloat16, "none", 0.03),
+            ("complete", torch.bfloat16, "none", 0.03),
+        ]
+    for name, dtype, compression, tolerance in cases:
         model, peers = Product().to("cuda", dtype), count("peers")
         model.second.data[0] = -torch.inf
         optimizer = wrap(model, topology=name, compression=compression)
