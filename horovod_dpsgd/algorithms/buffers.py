@@ -4,6 +4,9 @@ That is before a training pass, and on entering `averaged()`. Trainer and accele
 pass instead. Only buffers of the state dict are sent, without BatchNorm's statistics.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -23,11 +26,14 @@ def shared_buffers(module: nn.Module) -> dict[str, Tensor]:
     norms = [each for each in module.modules() if hasattr(each, "track_running_stats")]
     statistics = [buffer for norm in norms for buffer in norm.buffers(recurse=False)]
     left_out = ddp.ignored(module) | set(map(id, [*statistics, *non_persistent_buffers(module)]))
-    return {
-        name: buffer
-        for name, buffer in module.named_buffers()
-        if id(buffer) not in left_out and type(buffer) is Tensor and buffer.layout is torch.strided and buffer.numel()
-    }
+    return {name: b for name, b in module.named_buffers() if id(b) not in left_out and _is_writable(b)}
+
+
+def _is_writable(buffer: Tensor) -> bool:
+    if type(buffer) is not Tensor or buffer.layout is not torch.strided or not buffer.numel():
+        return False
+    is_expanded = any(size > 1 and stride == 0 for size, stride in zip(buffer.shape, buffer.stride(), strict=True))
+    return not is_expanded
 
 
 class BufferBroadcast:
@@ -44,7 +50,6 @@ class BufferBroadcast:
         self._gradients = gradients
         self._around = around
         self._is_due = True
-        self._last_pass = -1
 
     def before_forward(self) -> None:
         """Broadcast, unless the last pass was inside `no_sync()`. One rank alone may evaluate."""
@@ -54,12 +59,15 @@ class BufferBroadcast:
             self.broadcast()
         self._is_due = getattr(self._around, "would_synchronize", True) and not self._gradients.is_paused
 
-    def after_backward(self) -> None:
-        """Broadcast for the next pass, instead of `before_forward`. One rank alone may call a module without DDP."""
-        if self._last_pass == self._gradients.last_pass:  # the backward pass has reached none of our parameters
-            return
-        self._last_pass = self._gradients.last_pass
-        if self._gradients.is_paused or devices.is_capturing():
+    @contextmanager
+    def after_backward(self) -> Iterator[None]:
+        """Broadcast after the backward pass in the block, instead of `before_forward`.
+
+        One rank alone may call a module without DDP, or run a backward pass that reaches none of its parameters.
+        """
+        before = self._gradients.last_pass
+        yield
+        if self._gradients.last_pass == before or devices.is_capturing():
             return
         if self._gradients.synchronize(Phase.BUFFERS).phase == Phase.BUFFERS:
             self.broadcast()

@@ -105,7 +105,7 @@ class LearnerGradients:
         self.passes_per_step: dict[Optimizer, int] = {}
         self._passes = Counter[Optimizer]()  # since its last step
         self._counts_passes = False  # it cannot if all gradients come from nested passes
-        self._versions: dict[Optimizer, list[int]] = {}  # of its gradients, after the last backward pass
+        self._versions: dict[Optimizer, list[int]] = {}  # of its gradients, from a backward pass to `synchronize`
         self.last_pass = -1
         self._loss = 0.0
         if self.group is not self.group.on_host:  # NCCL warns of a communicator that is left open
@@ -264,10 +264,9 @@ class LearnerGradients:
             update: False if this rank wants to skip the update.
         """
         if optimizer in self._versions:
-            has_changed_gradients = self._versions.pop(optimizer) != _gradient_versions(optimizer)
-            if has_changed_gradients and phase >= Phase.STEP:
-                # The script clips without `synchronize()`. So it needs the mean after any pass that may be its last
-                self.passes_per_step[optimizer] = 1
+            if self._versions[optimizer] != _gradient_versions(optimizer):  # as by clipping
+                self.note_read(optimizer)
+            del self._versions[optimizer]
         local = self._unaveraged(parameters_of(optimizer)) if optimizer else set()
         status = self._sync(phase, local, optimizer, update)
         if optimizer and phase is Phase.UPDATE:
@@ -278,6 +277,11 @@ class LearnerGradients:
             for model in self._ddp:
                 model.end_step()
         return status
+
+    def note_read(self, optimizer: Optimizer) -> None:
+        """A script that reads gradients without `synchronize` needs their mean after any pass that may be its last."""
+        if optimizer in self._versions:
+            self.passes_per_step[optimizer] = 1
 
     def mean_loss(self, optimizer: Optimizer, loss: float) -> float:
         """After a closure: average its gradients, and return the mean of its loss, for a line search. Collective."""

@@ -80,7 +80,7 @@ def untrained(model: nn.Module, ranks: Learners) -> dict[str, Tensor]:
     ids = unclaimed(model)
     if not ids:
         return {}
-    ids -= _held_by_local_optimizers() | ddp.ignored(model)
+    ids -= _trained_by_local_optimizers() | ddp.ignored(model)
     named = {name: p for name, p in model.named_parameters() if id(p) in ids}
     common = set.intersection(*ranks.gather({(name, p.shape) for name, p in named.items()}))
     return {name: p for name, p in named.items() if (name, p.shape) in common}
@@ -90,15 +90,15 @@ def _held_by_wrapped_optimizers() -> set[int]:
     return {id(p) for optimizer in _optimizers for p in parameters_of(optimizer)}
 
 
-def _held_by_local_optimizers() -> set[int]:
+def _trained_by_local_optimizers() -> set[int]:
     """An optimizer that shares parameters with a wrapped one is not local: it is for another stage of the training."""
     wrapped = _held_by_wrapped_optimizers()
     ids: set[int] = set()
     for each in gc.get_objects():  # nothing leads from a parameter to its optimizer
         if torch.optim.Optimizer in type(each).__mro__:  # `isinstance` would wake lazy objects
-            held = {id(p) for group in vars(each).get("param_groups", ()) for p in group["params"]}
-            if held.isdisjoint(wrapped):
-                ids |= held
+            held = [p for group in vars(each).get("param_groups", ()) for p in group["params"]]
+            if wrapped.isdisjoint(map(id, held)):
+                ids |= {id(p) for p in held if p.requires_grad}
     return ids
 
 

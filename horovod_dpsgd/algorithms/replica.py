@@ -92,6 +92,9 @@ class Replica:
     def set_passes_per_step(self, passes: int) -> None:
         """Average gradients as Horovod does with this `backward_passes_per_step`. Not collective."""
 
+    def note_gradients_read(self) -> None:
+        """Note that the script has acted on the gradients before its step, as GradScaler does. Not collective."""
+
     def synchronize(self) -> None:
         """Average the gradients now, unless the last backward pass has done it."""
 

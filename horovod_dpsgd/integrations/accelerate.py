@@ -15,7 +15,7 @@ import copy
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sized
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, ExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -122,10 +122,11 @@ class DecentralizedAccelerator(Accelerator):
 
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
         """As in `Accelerator`, with `loss` and `**kwargs`. Then a learner's first rank broadcasts its buffers."""
-        super().backward(loss, **kwargs)
-        for optimizer in self.mean.optimizers:
-            for buffers in optimizer.participant.usage.buffer_broadcasts:
-                buffers.after_backward()
+        with ExitStack() as broadcasts:
+            for optimizer in self.mean.optimizers:
+                for buffers in optimizer.participant.usage.buffer_broadcasts:
+                    broadcasts.enter_context(buffers.after_backward())
+            super().backward(loss, **kwargs)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         """As in `Accelerator`. Trainer adapts the limit to the tokens of each step, by `max_norm_factor`."""

@@ -25,9 +25,14 @@ def ask_for_every_step(optimizer: Any, wanted: bool = True) -> None:
     optimizer._step_supports_amp_scaling = wanted and _is_supported()
 
 
+def is_stepping(optimizer: object) -> bool:
+    """In `step`: return whether a GradScaler has called it."""
+    return "found_inf" in vars(optimizer)
+
+
 def check_not_unscaled(optimizer: object, inner: Iterable[object]) -> None:
     """In `step`: raise RuntimeError if the calling GradScaler has unscaled one of the `inner` optimizers as well."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()) if "found_inf" in vars(optimizer) else ():
+    for frame, _ in traceback.walk_stack(inspect.currentframe()) if is_stepping(optimizer) else ():
         if frame.f_code.co_name == "step" and isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
             states = private(scaler, "_per_optimizer_states", "notice gradients that are unscaled twice")
             stepped = frame.f_locals.get("optimizer")  # it is an inner one if that forwards its step to the wrapper

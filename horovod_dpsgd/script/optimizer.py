@@ -237,6 +237,8 @@ class DecentralizedOptimizer(Wrapper):
             update: Steps the wrapped optimizer.
         """
         participant = self.participant
+        if scaler.is_stepping(self):
+            participant.replica.note_gradients_read()
         participant.make_up_for_skips(is_in_step=True)
         scaler.check_not_unscaled(self, [self.optimizer, *members_of(self.optimizer)])
         scaler.prefetch(self)

@@ -210,6 +210,8 @@ class StateSync:
             algorithm.go_on(first.step or 0)
             algorithm.load_own_state(self._own_state)
             self._own_state = {}  # an outer optimizer's is twice the model
+            if not first.step:  # these states were saved before the broadcast below
+                return _broadcast_untrained(algorithm, has_loaded=False)
             return True
         shares_state = any(peer.loaded for peer in everyone) and not all(
             peer.loaded and peer.saved_by is None for peer in everyone
@@ -255,8 +257,8 @@ def _broadcast_untrained(algorithm: Adaptable, has_loaded: bool) -> bool:
     were_equal = all(learners.gather(has_kept))
     if not were_equal and not has_loaded and learners.rank == 0:
         log.warning(
-            "%s differed between ranks until now, and no optimizer trains them. If the script has cached their "
-            "outputs, those are outdated: freeze or broadcast these parameters before you wrap the optimizer",
+            "%s differed between ranks until now, and no optimizer trains them. Copies of them and cached features "
+            "are outdated: freeze or broadcast these parameters before you wrap the optimizer",
             listed(list(untrained)),
         )
     return has_kept

@@ -161,6 +161,52 @@ def check_scripts_of_0_10_0():
         optimizer.close()
 
 
+def check_backbones_that_are_frozen_or_reset_after_wrapping():
+    for freezes in (False, True):
+        torch.manual_seed(RANK)
+        model = Centered().layers
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, rescale_updates=True)
+        if freezes:
+            _for_a_later_stage = adamw(model[0])
+            model[0].requires_grad_(False)
+        else:
+            optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+        optimizer.step()
+        check_learner_agrees(model[0])
+        optimizer.close()
+
+
+def check_an_overflow_in_a_short_step():
+    model = Centered().layers
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, backward_passes_per_step=2, **OPTIONS)
+    scaler = torch.amp.GradScaler("cpu", init_scale=8)
+    for passes, factor in (2, 1), (1, torch.inf if RANK else 1):
+        optimizer.zero_grad()
+        for rows in batches(0, passes):
+            scaler.scale(factor * model(rows).sum()).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    assert scaler.get_scale() == 4
+    optimizer.close()
+
+
+def check_an_expanded_buffer_and_a_probe_after_a_plain_backward():
+    from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+
+    accelerator = DecentralizedAccelerator(cpu=True, **OPTIONS)
+    module = Centered()
+    model, optimizer = accelerator.prepare(module, adamw(module))
+    module.register_buffer("scale", torch.ones(()).expand(4))
+    for backward in (accelerator.backward, torch.Tensor.backward):
+        backward(model(batches(0)[0]))
+        optimizer.step()
+    if RANK == 0:
+        accelerator.backward(torch.ones((), requires_grad=True))
+    accelerator.wait_for_everyone()
+    check_learner_agrees(module)
+    accelerator.free_memory()
+
+
 def accelerate(options, folder, resumes):
     from accelerate import Accelerator
 
@@ -287,6 +333,10 @@ for number, script in enumerate(SCRIPTS[KIND] if IS_LONG or HOSTS == 1 else SCRI
     torch.testing.assert_close(converted, expected, rtol=1e-5, atol=1e-6, msg=f"{script}: {{}}".format)
 if (KIND, HOSTS) == ("horovod", 1):
     check_scripts_of_0_10_0()
+    check_backbones_that_are_frozen_or_reset_after_wrapping()
+    check_an_overflow_in_a_short_step()
+if (KIND, HOSTS) == ("accelerate", 1):
+    check_an_expanded_buffer_and_a_probe_after_a_plain_backward()
 if (KIND, HOSTS) == ("trainer", 2):
     as_of_0_10_0(Path(f"converted-0/checkpoint-{SAVED}"))
     outcome(trainer, OPTIONS, Path("converted-0"), resumes=True)  # which checks in each step that the ranks agree
