@@ -82,14 +82,17 @@ def _skip_finalizers_at_exit() -> None:
 
 
 def _load_training() -> None:
+    import cryptography.x509  # noqa: F401
     import lightning  # noqa: F401
     import peft  # noqa: F401
     import pydantic  # noqa: F401
     import timm  # noqa: F401
     import torch.distributed.checkpoint.state_dict
     import torch.utils.tensorboard  # noqa: F401
+    import torchaudio  # noqa: F401
     import torchvision  # noqa: F401
     from transformers import GPT2LMHeadModel, LlamaForCausalLM, Trainer, WhisperModel, WhisperProcessor  # noqa: F401
+    from transformers.conversion_mapping import get_checkpoint_conversion_mapping
 
     import benchmarks.asr.tasks
     import benchmarks.cv.tasks
@@ -99,6 +102,7 @@ def _load_training() -> None:
     from horovod_dpsgd.training import Recipe
     from horovod_dpsgd.training.startup import consistency
 
+    get_checkpoint_conversion_mapping("llama")  # the first call compiles the patterns of all models
     consistency.library_digest()  # which is cached
     mnist_task.EVALUATION_BATCH = 1000  # or each rank would page in 40 MB for it
     # Caches the synthetic digits

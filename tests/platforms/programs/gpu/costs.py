@@ -57,10 +57,11 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
     torch.cuda.reset_peak_memory_stats()  # the first steps count, since they check more than later ones
     costs = {name: value - alone[name] for name, value in per_step(optimizer, model, is_scaled).items()}
     costs["peak"] = (torch.cuda.max_memory_allocated() - base) / size
-    copied = count("bytes_to_host")
-    with optimizer.averaged():
-        costs["peak_averaged"] = (torch.cuda.max_memory_allocated() - base) / size
-    costs["to_host"] = (count("bytes_to_host") - copied) / size
+    if IS_LONG or not options:  # a coded mean takes longer than all the rest
+        copied = count("bytes_to_host")
+        with optimizer.averaged():
+            costs["peak_averaged"] = (torch.cuda.max_memory_allocated() - base) / size
+        costs["to_host"] = (count("bytes_to_host") - copied) / size
     costs["communicators"] = count("communicators") - communicators
     assert not optimizer.participant.timing.is_late, "that would spare the comparison of weights"
     optimizer.close()
