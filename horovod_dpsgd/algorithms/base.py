@@ -29,7 +29,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
+from horovod_dpsgd.pytorch.tensors import is_wrapper, is_writable, unwrapped
 from horovod_dpsgd.topology import Hierarchical, Topology, lazy, shares_of
 
 EXACT_MEAN_SHARES = 8  # up to here, an exact mean takes the link no longer than a few steps of `hierarchical` do
@@ -399,7 +399,7 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
         ModelError: On all learners, if names, shapes or dtypes differ between them, or a tensor cannot be written to.
     """
     for name, tensor in tensors.items():
-        if not _is_writable(tensor):
+        if not is_writable(tensor):
             raise ModelError(f"{name} is sparse, or expanded from fewer numbers: register a dense copy of it")
     learners = learners.fixed_group  # the others of an elastic job get their weights when they join
 
@@ -415,10 +415,3 @@ def broadcast_parameters(tensors: dict[str, torch.Tensor], learners: Learners) -
         is_equal = name in own_checksums and all(other[name] == own_checksums[name] for other in checksums)
         if not is_equal:
             learners.broadcast_(tensor)
-
-
-def _is_writable(tensor: torch.Tensor) -> bool:
-    """Return whether each element has its own memory, unlike those of a sparse or an expanded tensor."""
-    if tensor.layout != torch.strided:
-        return False
-    return all(size <= 1 or stride != 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True))

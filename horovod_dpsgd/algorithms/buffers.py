@@ -15,6 +15,7 @@ from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
 from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.pytorch import ddp, devices
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
+from horovod_dpsgd.pytorch.tensors import is_writable
 
 
 def shared_buffers(module: nn.Module) -> dict[str, Tensor]:
@@ -26,14 +27,11 @@ def shared_buffers(module: nn.Module) -> dict[str, Tensor]:
     norms = [each for each in module.modules() if hasattr(each, "track_running_stats")]
     statistics = [buffer for norm in norms for buffer in norm.buffers(recurse=False)]
     left_out = ddp.ignored(module) | set(map(id, [*statistics, *non_persistent_buffers(module)]))
-    return {name: b for name, b in module.named_buffers() if id(b) not in left_out and _is_writable(b)}
-
-
-def _is_writable(buffer: Tensor) -> bool:
-    if type(buffer) is not Tensor or buffer.layout is not torch.strided or not buffer.numel():
-        return False
-    is_expanded = any(size > 1 and stride == 0 for size, stride in zip(buffer.shape, buffer.stride(), strict=True))
-    return not is_expanded
+    return {
+        name: buffer
+        for name, buffer in module.named_buffers()
+        if id(buffer) not in left_out and type(buffer) is Tensor and is_writable(buffer) and buffer.numel()
+    }
 
 
 class BufferBroadcast:

@@ -279,7 +279,11 @@ class LearnerGradients:
         return status
 
     def note_read(self, optimizer: Optimizer) -> None:
-        """A script that reads gradients without `synchronize` needs their mean after any pass that may be its last."""
+        """Note that the script has read its gradients.
+
+        If it has not called `synchronize` first, they are averaged after every backward pass from now on, since any
+        pass may be a step's last.
+        """
         if optimizer in self._versions:
             self.passes_per_step[optimizer] = 1
 

@@ -91,7 +91,10 @@ def _held_by_wrapped_optimizers() -> set[int]:
 
 
 def _trained_by_local_optimizers() -> set[int]:
-    """An optimizer that shares parameters with a wrapped one is not local: it is for another stage of the training."""
+    """Return the ids of the trainable parameters that each rank updates with a plain optimizer.
+
+    An optimizer that shares parameters with a wrapped one does not count: it is for another stage of the training.
+    """
     wrapped = _held_by_wrapped_optimizers()
     ids: set[int] = set()
     for each in gc.get_objects():  # nothing leads from a parameter to its optimizer

@@ -18,6 +18,13 @@ def is_wrapper(tensor: Tensor) -> bool:
     return type(tensor).__torch_dispatch__ is not Tensor.__torch_dispatch__
 
 
+def is_writable(tensor: Tensor) -> bool:
+    """Return whether each element has its own memory, unlike those of a sparse or an expanded tensor."""
+    if tensor.layout != torch.strided:
+        return False
+    return all(size <= 1 or stride != 0 for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+
+
 def unwrapped(named: Iterable[tuple[str, Tensor]]) -> Iterator[tuple[str, Tensor]]:
     """Yield named tensors, with the tensors inside each frozen wrapper in its place: "weight.scale", and so on."""
     for name, t in named:
