@@ -1,13 +1,16 @@
 """Time the forward and backward passes of a step before it is taken, and undo their usual side effects.
 
 They use the step's own batch, so no other data are read. The run then trains exactly like one that was not timed,
-unless the user's code keeps state that is not restored, such as a list that grows.
+unless the user's code keeps state outside the attributes of the task and the layers, or in objects nested in them.
 """
 
 import time
+from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,7 +22,7 @@ from horovod_dpsgd.training.startup import random_state
 
 MAX_REPEATS = 5
 ENOUGH_SECONDS = 2.0
-MAX_COPIED = 2**22  # elements of a tensor in an attribute. A larger one is taken for the task's data
+MAX_COPIED = 2**22  # elements of an attribute. A larger one is taken for the task's data
 PLAIN = (type(None), int, float, Tensor)  # attributes in which a loss or a layer may count or remember something
 
 
@@ -52,7 +55,7 @@ def _now(device: str) -> float:
 
 @contextmanager
 def _without_trace(state: RunState) -> Iterator[None]:
-    """After the block, restore random generators, the model's tensors, and plain attributes of the task and layers."""
+    """After the block, restore random generators, the model's tensors, and the attributes of the task and layers."""
     model = state.model
     tensors = list(model.buffers())
     # A layer may write to its own weights. Pretrained networks are not known to, and a copy of theirs may not fit
@@ -61,12 +64,40 @@ def _without_trace(state: RunState) -> Iterator[None]:
     attributes = [vars(each) for each in (state.task, *model.modules())]
     namespaces = attributes + [module._buffers for module in model.modules()]
     saved = [{key: value for key, value in names.items() if isinstance(value, PLAIN)} for names in namespaces]
-    for names in attributes:
-        for key, value in names.items():
-            if type(value) is Tensor and not value.requires_grad and value.numel() <= MAX_COPIED:
-                names[key] = value.clone()  # the block may change it in place
+    # FSDP sets up its layers in their first pass, and would not do it again
+    fully_restored = attributes[:1] if state.recipe.shard_model else attributes
 
-    with random_state.preserved(state.task, *model.modules()), restored(t for t in tensors if not is_wrapper(t)):
-        yield
+    with ExitStack() as stack:
+        # A cache that is reset must also lose the attribute or the entry that says that it is filled
+        for names in fully_restored:
+            for value in (names, *names.values()):
+                _restore_contents(value, stack)
+        for names in attributes:
+            for key, value in names.items():
+                if type(value) is Tensor and not value.requires_grad and value.numel() <= MAX_COPIED:
+                    names[key] = value.clone()  # the block may change it in place
+        with random_state.preserved(state.task, *model.modules()), restored(t for t in tensors if not is_wrapper(t)):
+            yield
     for names, values in zip(namespaces, saved, strict=True):
         names.update(values)
+
+
+def _restore_contents(value: Any, stack: ExitStack) -> None:
+    """If `value` is a container or a NumPy array, give it its present contents back when `stack` closes."""
+    if type(value) is np.ndarray and value.flags.writeable and value.size <= MAX_COPIED:
+        stack.callback(np.copyto, value, value.copy())
+    elif type(value) is list and len(value) <= MAX_COPIED:
+        stack.callback(value.__setitem__, slice(None), value.copy())
+    elif type(value) is set and len(value) <= MAX_COPIED:
+        members = value.copy()
+        stack.callback(value.intersection_update, members)
+        stack.callback(value.update, members)
+    elif type(value) in (dict, OrderedDict, defaultdict) and len(value) <= MAX_COPIED:
+        stack.callback(_restore_dict, value, value.copy())
+
+
+def _restore_dict(current: dict[Any, Any], saved: dict[Any, Any]) -> None:
+    """It is never cleared, since a thread that loads data may be reading it."""
+    for key in current.keys() - saved.keys():
+        del current[key]
+    current.update(saved)

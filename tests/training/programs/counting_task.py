@@ -7,6 +7,7 @@ link's measurement, which depends on timing. RANKS_PER_HOST divides the ranks of
 import os
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch import nn
 
@@ -36,6 +37,17 @@ class Counting(Task):
         self.calls = 0
         self.shift = torch.zeros(1000)
         self.generator = torch.Generator()
+        self.cache = torch.zeros(5)
+        self.a_set, self.a_dict, self.a_list, self.a_mask = set(), {}, [], np.zeros(1)
+
+    def cached(self):
+        """Fills each element once, and notes that in another way for each."""
+        notes = self.a_set, self.a_dict, self.a_list, self.a_mask[0], hasattr(self, "is_filled")
+        self.cache += torch.tensor([not note for note in notes])
+        self.a_set.add(0)
+        self.a_list.append(0)
+        self.a_dict[0] = self.a_mask[0] = self.is_filled = True
+        return self.cache
 
     def make_model(self):
         return Network()
@@ -51,6 +63,7 @@ class Counting(Task):
         x = batch[0].mul_(2)
         if os.environ.get("TASK_REMEMBERS"):  # no checkpoint holds this
             x = x + torch.randn(x.shape, generator=self.generator).to(x) / self.calls + self.shift.add_(0.1).to(x)
+            assert self.cached().tolist() == [1] * 5
         return nn.functional.cross_entropy(model(x), batch[1])
 
     def score(self, model, batch):
