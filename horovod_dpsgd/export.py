@@ -85,7 +85,8 @@ def _find_base(saved: SavedModel, output: Path) -> dict[str, base_files.Part]:
     base = base_files.find(saved.run)
     of_adapter = model_folder.adapter_config(saved.run).get("base_model_name_or_path")  # the user may have moved it
     sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
-    folder = output.parent if output.match("model*.safetensors") else output
+    has_name_of_weights = output.name == "model.safetensors" or output.match("model*-of-*.safetensors")
+    folder = output.parent if has_name_of_weights else output
     if folder.resolve() in sources and portable_files.has_weights(folder) and not _is_own_export(folder, saved.run):
         raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
     return base
@@ -93,7 +94,9 @@ def _find_base(saved: SavedModel, output: Path) -> dict[str, base_files.Part]:
 
 def _is_own_export(base: Path, run: Path) -> bool:
     """Return whether the weights in a base's folder are an export, and the run has read only the configuration."""
-    if not (base / model_folder.USAGE).exists() or model_folder.adapter_config(run):
+    folders = base, model_folder.files_beside(base / "model.safetensors")
+    has_usage = any((folder / model_folder.USAGE).exists() for folder in folders)
+    if not has_usage or model_folder.adapter_config(run):
         return False
     keys, _ = recipe_file.read(run / CONFIG)
     is_pretrained_by_default = keys["task"] in ("passages", "whisper")

@@ -90,6 +90,8 @@ def test_neither_the_base_is_replaced_nor_old_weights_are_served(base, learners,
     run = train(task.recipe, task, learners, tmp_path / "run")
     for target in (base, base / "model.safetensors"):
         assert "is the base model" in refusal(exported, run, target)
+    exported(run, base / "model-tuned.safetensors").unlink()  # it replaces none of the base's files
+    shutil.rmtree(base / "model-tuned-files")
 
     before = {path: path.read_bytes() for path in base.iterdir()}
     links = tmp_path / "links"  # as in the hub's cache
@@ -141,6 +143,10 @@ def test_the_runs_processor_and_the_users_licence_stay(base, learners, tmp_path)
     recipe.write_text(recipe.read_text().replace("pretrained: true", "pretrained: false"))
     (base / "model.safetensors").write_text("older")
     assert (exported(run, base) / "model.safetensors").read_bytes() == (model / "model.safetensors").read_bytes()
+    (base / "usage.py").unlink()
+    (base / "model.safetensors").unlink()
+    exported(run, base / "model.safetensors").write_text("older")
+    assert exported(run, base / "model.safetensors").read_bytes() != b"older"
 
 
 @pytest.mark.parametrize("owner", ["run/export", "model"])
@@ -151,3 +157,12 @@ def test_a_setting_that_the_bases_processor_lacks_stays(base, learners, tmp_path
     (tmp_path / "model").mkdir()
     (tmp_path / owner / "preprocessor_config.json").write_text('{"size": 224, "do_rescale": false}')
     assert "do_rescale" in (exported(run, tmp_path / "model") / "preprocessor_config.json").read_text()
+
+
+def test_the_users_processor_may_leave_out_a_setting_of_the_base(base, learners, tmp_path):
+    (base / "preprocessor_config.json").write_text('{"size": 224, "do_normalize": false}')
+    task = chat_task(base)
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/preprocessor_config.json").write_text('{"size": 224}')
+    assert (exported(run, tmp_path / "model") / "preprocessor_config.json").read_text() == '{"size": 224}'

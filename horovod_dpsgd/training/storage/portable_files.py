@@ -145,8 +145,10 @@ def _copy_beside_config(files: Path, base: Part, target: Path) -> None:
 
 def _has_own_processor(files: Path, base: Path, target: Path) -> bool:
     """Return whether the run, or else the user, has put other settings than the base's into the target."""
-    own = _processor_settings(files) or _processor_settings(target)
+    own = _processor_settings(files)
     original = _processor_settings(base)
+    if not own:
+        return _processor_settings(target) not in ({}, original)
     if _model_type(base) == "whisper":  # its files leave out defaults that every run saves
         original = own | original
     return any(original.get(key) != value for key, value in own.items())
