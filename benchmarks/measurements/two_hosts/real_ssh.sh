@@ -16,7 +16,8 @@ UsePAM no
 KexAlgorithms curve25519-sha256
 PidFile none
 PermitRootLogin prohibit-password
-SetEnv TMPDIR=$scratch/$1
+# The second variable lets the tests count the CPU time of ranks behind ssh
+SetEnv TMPDIR=$scratch/$1 "FORK_SERVER_CPU_LOG=${FORK_SERVER_CPU_LOG:-}"
 END
     # Without PAM, and with its own /run, so that the files of the machine's sshd are not touched.
     taskset --cpu-list "$3" nsenter --target "$2" --mount --uts --ipc --net -- sh -c "mount --bind '$keys/passwd' /etc/passwd &&
