@@ -1,6 +1,6 @@
-"""Complete the choice of `topology: auto` before a run's first step on its hosts: fit the compression to their link."""
+"""Complete the choice of `topology: auto` in a run's first step on its hosts: fit the compression to their link."""
 
-from horovod_dpsgd.algorithms import link_fit
+from horovod_dpsgd.algorithms import auto_topology, link_fit
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.gossip.transports import link_trial
 from horovod_dpsgd.system.files import write_whole
@@ -12,7 +12,7 @@ from horovod_dpsgd.training.storage.run_log import CONFIG
 RISKY_COMPRESSION = 64  # for more than two learners: see results/time-to-loss
 
 
-def fit(state: RunState, algorithm: DPSGD, step_seconds: float) -> None:
+def fit(state: RunState, algorithm: DPSGD, step_seconds: float, is_warmed_up: bool) -> None:
     """Measure the link, give the algorithm the compression that fits, and store and print that. Collective."""
     recipe = state.recipe
     job = state.learners
@@ -20,6 +20,8 @@ def fit(state: RunState, algorithm: DPSGD, step_seconds: float) -> None:
     link = link_trial.measure(algorithm.exchange, job)
     nbytes = 4 * max(job.gather(algorithm.part.numel))  # the compression refers to float32
     compression = link_fit.least_compression(link, nbytes, step_seconds * (1 + recipe.mixing_delay))
+    if not is_warmed_up:  # such a time can show that the link needs more compression, but not that less would do
+        compression = max(compression, auto_topology.HOST_COMPRESSION)
 
     before = recipe.topology, recipe.compression
     topology_choice.take_compression(recipe, compression, job.size)

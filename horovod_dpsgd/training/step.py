@@ -44,21 +44,25 @@ class TrainingStep:
             raise DataError(NO_SAMPLES.format(step=step + 1))
         state = self._state
         coordinator = self._coordinator
-        if coordinator.must_fit_to_link:
-            self._fit_to_link(micro_batches)
+        if coordinator.must_fit_to_link and rehearsal.is_harmless(state):
+            self._fit_to_link_by_rehearsal(micro_batches)
         lr = state.schedule(step)
         for group in coordinator.optimizer.param_groups:
             group["lr"] = lr
 
         # DPSGD's weights travel during the computation below. If the last `end_step` has not sent them, this call does.
-        coordinator.begin_step()
+        if not coordinator.must_fit_to_link:  # else their compression is not known yet
+            coordinator.begin_step()
         if self._recipe.diagnostics and step % self._recipe.diagnostics_every == 0:
             self._log_diagnostics(step, micro_batches, lr)
         if self._stopwatch:
             self._simulate_straggler(self._stopwatch)  # before the gradients, which SSGD sends as they come
         with self._stopwatch or nullcontext():
             coordinator.optimizer.zero_grad()
-            loss = self._backward(micro_batches)
+            if coordinator.must_fit_to_link:
+                loss = self._backward_then_fit_to_link(micro_batches)
+            else:
+                loss = self._backward(micro_batches)
         if not count_samples(micro_batches[0]) and not loss.isfinite():  # a sum over no samples is a valid loss
             raise DataError(NO_SAMPLES.format(step=step + 1))
         coordinator.end_step()  # averages the weights or the gradients, and steps the optimizer
@@ -98,10 +102,21 @@ class TrainingStep:
         with autocast(self._recipe):
             return self._state.task.loss(self._coordinator.network, batch)
 
-    def _fit_to_link(self, micro_batches: list[Batch]) -> None:
+    def _fit_to_link_by_rehearsal(self, micro_batches: list[Batch]) -> None:
         state = self._state
         with state.measured.paused(), timeline.section("evaluating"):
-            self._coordinator.fit_to_link(rehearsal.step_seconds(state, self._backward, micro_batches))
+            seconds = rehearsal.step_seconds(state, self._backward, micro_batches)
+            self._coordinator.fit_to_link(seconds, is_warmed_up=True)
+
+    def _backward_then_fit_to_link(self, micro_batches: list[Batch]) -> Tensor:
+        """Like `_backward`, in a step whose weights are sent only once its time has decided their compression."""
+        state = self._state
+        loss, seconds = rehearsal.timed(state, self._backward, micro_batches)
+        needs_warm_up = self._recipe.device == "cuda" or self._recipe.compile
+        with state.measured.paused(), timeline.section("evaluating"):
+            self._coordinator.fit_to_link(seconds, is_warmed_up=not needs_warm_up)
+        self._coordinator.begin_step()
+        return loss
 
     def _log_diagnostics(self, step: int, micro_batches: list[Batch], lr: float) -> None:
         state = self._state

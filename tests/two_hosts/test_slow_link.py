@@ -38,9 +38,10 @@ def outcome(result):
     return result["heldout"], result["consensus_distance"]
 
 
-def test_a_run_that_has_measured_equals_one_with_the_printed_option(train):
-    measured = train("measured", variables="FITS=256 TASK_REMEMBERS=1")
-    pinned = train("pinned", "--set compression=256", "TASK_REMEMBERS=1")
+@pytest.mark.parametrize("task", ["TASK_REMEMBERS=1", "AS_BUILT_IN=1"])
+def test_a_run_that_has_measured_equals_one_with_the_printed_option(train, task):
+    measured = train("measured", "--max-steps 3", f"FITS=256 {task}")
+    pinned = train("pinned", "--max-steps 3 --set compression=256", task)
     assert re.findall(MEASURED, measured["output"]) == ["256"]
     assert not re.search(MEASURED, pinned["output"])
     assert outcome(measured) == outcome(pinned)

@@ -44,7 +44,7 @@ class Coordinator(ABC):
         network: The model as it is called in training, which may be compiled or wrapped.
         resume_remark: What the user should know about the state that the run has resumed from.
         network_in_use: What carries the weights between hosts, if that is known.
-        must_fit_to_link: Whether `fit_to_link` has to be called before the next step.
+        must_fit_to_link: Whether `fit_to_link` has to be called before the next `begin_step`.
     """
 
     algorithm: Algorithm
@@ -77,8 +77,12 @@ class Coordinator(ABC):
     def end_interval(self) -> Due:
         """Call it after each interval. Afterwards `state.step` is up to date."""
 
-    def fit_to_link(self, step_seconds: float) -> None:  # noqa: B027 (optional)
-        """Choose the compression for the link between the hosts, given the time of a step's passes."""
+    def fit_to_link(self, step_seconds: float, is_warmed_up: bool) -> None:  # noqa: B027 (optional)
+        """Choose the compression for the link between the hosts, given the time of a step's passes.
+
+        Args:
+            is_warmed_up: False if later steps may be far shorter than the one that was timed.
+        """
 
     def begin_step(self) -> None:  # noqa: B027 (optional)
         """Start the step's communication, unless the forward pass does."""

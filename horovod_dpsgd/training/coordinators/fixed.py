@@ -94,8 +94,8 @@ class FixedCoordinator(Coordinator):
     def _is_due(self, every: int) -> bool:
         return bool(every) and self.state.step % every == 0
 
-    def fit_to_link(self, step_seconds: float) -> None:
-        link_choice.fit(self.state, cast(DPSGD, self.algorithm), step_seconds)
+    def fit_to_link(self, step_seconds: float, is_warmed_up: bool) -> None:
+        link_choice.fit(self.state, cast(DPSGD, self.algorithm), step_seconds, is_warmed_up)
         self.must_fit_to_link = False
 
     def begin_step(self) -> None:
