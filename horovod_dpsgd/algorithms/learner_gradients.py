@@ -278,14 +278,16 @@ class LearnerGradients:
                 model.end_step()
         return status
 
-    def note_read(self, optimizer: Optimizer) -> None:
-        """Note that the script has read its gradients.
+    def note_read(self, optimizer: Optimizer) -> bool:
+        """Note that the script has read its gradients, and return whether their mean was still being put off.
 
         If it has not called `synchronize` first, they are averaged after every backward pass from now on, since any
         pass may be a step's last.
         """
-        if optimizer in self._versions:
-            self.passes_per_step[optimizer] = 1
+        if optimizer not in self._versions:
+            return False
+        self.passes_per_step[optimizer] = 1
+        return bool(self._unaveraged(parameters_of(optimizer)))
 
     def mean_loss(self, optimizer: Optimizer, loss: float) -> float:
         """After a closure: average its gradients, and return the mean of its loss, for a line search. Collective."""

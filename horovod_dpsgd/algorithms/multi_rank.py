@@ -158,8 +158,8 @@ class Replicated(Replica):
     def set_passes_per_step(self, passes: int) -> None:
         self.gradients.passes_per_step[self.optimizer] = passes
 
-    def note_gradients_read(self) -> None:
-        self.gradients.note_read(self.optimizer)
+    def note_gradients_read(self) -> bool:
+        return self.gradients.note_read(self.optimizer)
 
     def synchronize(self) -> None:
         if not self.gradients.is_paused:

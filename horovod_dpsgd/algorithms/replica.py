@@ -92,8 +92,12 @@ class Replica:
     def set_passes_per_step(self, passes: int) -> None:
         """Average gradients as Horovod does with this `backward_passes_per_step`. Not collective."""
 
-    def note_gradients_read(self) -> None:
-        """Note that the script has acted on the gradients before its step, as GradScaler does. Not collective."""
+    def note_gradients_read(self) -> bool:
+        """Note that the script has acted on the gradients before its step, as GradScaler does. Not collective.
+
+        Returns whether it has seen only this rank's gradients, because the learner's mean was still to come.
+        """
+        return False
 
     def synchronize(self) -> None:
         """Average the gradients now, unless the last backward pass has done it."""

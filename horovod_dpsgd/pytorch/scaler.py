@@ -32,16 +32,36 @@ def is_stepping(optimizer: object) -> bool:
 
 def check_not_unscaled(optimizer: object, inner: Iterable[object]) -> None:
     """In `step`: raise RuntimeError if the calling GradScaler has unscaled one of the `inner` optimizers as well."""
-    for frame, _ in traceback.walk_stack(inspect.currentframe()) if is_stepping(optimizer) else ():
-        if frame.f_code.co_name == "step" and isinstance(scaler := frame.f_locals.get("self"), torch.amp.GradScaler):
-            states = private(scaler, "_per_optimizer_states", "notice gradients that are unscaled twice")
-            stepped = frame.f_locals.get("optimizer")  # it is an inner one if that forwards its step to the wrapper
-            if any(id(each) in states for each in inner if each is not stepped):
-                raise RuntimeError(
-                    "scaler.unscale_() was given a wrapped optimizer, so its gradients would be unscaled twice. Call "
-                    "`scaler.unscale_(optimizer)` once, with the DecentralizedOptimizer"
-                )
-            return
+    if not is_stepping(optimizer):
+        return
+    states, stepped = _find_caller("notice gradients that are unscaled twice")
+    if any(id(each) in states for each in inner if each is not stepped):
+        raise RuntimeError(
+            "scaler.unscale_() was given a wrapped optimizer, so its gradients would be unscaled twice. Call "
+            "`scaler.unscale_(optimizer)` once, with the DecentralizedOptimizer"
+        )
+
+
+def report_overflow() -> None:
+    """In `step`: make the calling GradScaler lower its scale, as if it had found an overflow itself."""
+    states, stepped = _find_caller("keep the scales of a learner's ranks equal")
+    if id(stepped) in states:
+        for found_inf in states[id(stepped)]["found_inf_per_device"].values():
+            found_inf.fill_(1)
+
+
+def _find_caller(purpose: str) -> tuple[dict[int, Any], object]:
+    """Return the calling GradScaler's states by the ids of their optimizers, and the optimizer that it steps.
+
+    That is an inner one if it forwards its step to the wrapper. Without such a caller there are no states.
+    """
+    for frame, _ in traceback.walk_stack(inspect.currentframe()):
+        if frame.f_code.co_name != "step":
+            continue
+        scaler = frame.f_locals.get("self")
+        if isinstance(scaler, torch.amp.GradScaler):
+            return private(scaler, "_per_optimizer_states", purpose), frame.f_locals.get("optimizer")
+    return {}, None
 
 
 def prefetch(optimizer: object) -> None:

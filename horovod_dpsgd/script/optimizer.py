@@ -237,8 +237,9 @@ class DecentralizedOptimizer(Wrapper):
             update: Steps the wrapped optimizer.
         """
         participant = self.participant
+        scaler_saw_one_rank = False
         if scaler.is_stepping(self):
-            participant.replica.note_gradients_read()
+            scaler_saw_one_rank = participant.replica.note_gradients_read()
         participant.make_up_for_skips(is_in_step=True)
         scaler.check_not_unscaled(self, [self.optimizer, *members_of(self.optimizer)])
         scaler.prefetch(self)
@@ -252,6 +253,8 @@ class DecentralizedOptimizer(Wrapper):
                 is_updated = participant.average_and_update(update, has_gradients)
             if has_gradients and not is_updated:
                 self.has_overflowed = True  # on another rank of this learner
+            if scaler_saw_one_rank and not is_updated:  # ranks with unequal scales would drift apart
+                scaler.report_overflow()
             participant.end_step(is_updated)
         else:  # this step was wrongly presumed to be skipped, so it has averaged already
             is_finite = self._unscale()

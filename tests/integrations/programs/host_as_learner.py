@@ -177,17 +177,21 @@ def check_backbones_that_are_frozen_or_reset_after_wrapping():
 
 
 def check_an_overflow_in_a_short_step():
-    model = Centered().layers
-    optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, backward_passes_per_step=2, **OPTIONS)
-    scaler = torch.amp.GradScaler("cpu", init_scale=8)
-    for passes, factor in (2, 1), (1, torch.inf if RANK else 1):
-        optimizer.zero_grad()
-        for rows in batches(0, passes):
-            scaler.scale(factor * model(rows).sum()).backward()
-        scaler.step(optimizer)
-        scaler.update()
-    assert scaler.get_scale() == 4
-    optimizer.close()
+    whole = 2, 1
+    overflowing = 1, torch.inf if RANK else 1
+    for steps in [whole, overflowing], [overflowing, whole]:
+        model = Centered().layers
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, backward_passes_per_step=2, **OPTIONS)
+        scaler = torch.amp.GradScaler("cpu", init_scale=8)
+        for passes, factor in steps:
+            optimizer.zero_grad()
+            for rows in batches(0, passes):
+                scaler.scale(factor * model(rows).sum()).backward()
+            scaler.step(optimizer)
+            scaler.update()
+        assert scaler.get_scale() == 4
+        check_learner_agrees(model)
+        optimizer.close()
 
 
 def check_an_expanded_buffer_and_a_probe_after_a_plain_backward():
