@@ -186,6 +186,6 @@ def test_it_is_unstable_with_a_beta_1_that_is_refused(monkeypatch):
 
 
 @pytest.mark.costly
-def test_compressed_learners_drift_apart_less():
-    train = partial(on_a_quadratic, torch.full((8192,), 0.01), 150, noise=1.0, compression=64)
+def test_compressed_learners_drift_apart_less(soak):
+    train = partial(on_a_quadratic, torch.full((8192,), 0.01), 150 if soak else 80, noise=1.0, compression=64)
     assert train(is_slow=True)[-1].var(0).mean() < 2 / 3 * train(is_slow=False)[-1].var(0).mean()

@@ -26,7 +26,9 @@ def train(python, name, folder, learners=2, status=0, **settings):
     return None if status else load_file(folder / "model.safetensors")["weight"].item(), steps, done.stderr
 
 
-@pytest.mark.parametrize(("name", "numbered"), [("accelerate", False), ("accelerate", True), ("transformers", False)])
+@pytest.mark.parametrize(
+    ("name", "numbered"), [slow("accelerate", False), ("accelerate", True), ("transformers", False)]
+)
 def test_deaths_in_saving_change_neither_training_nor_result(loaded_python, tmp_path, soak, name, numbered):
     for seed in range(10 if soak else 1):
         (folder := tmp_path / str(seed)).mkdir()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from conftest import HUNG, REPOSITORY, environment, run, slow
+from conftest import HUNG, REPOSITORY, environment, python_with_pytorch, run, slow
 
 from export import language, speech, vision
 
@@ -17,11 +17,13 @@ HEADING = "# To use the model in Python:"
 
 
 @pytest.fixture(scope="module")
-def load():
-    """load(**request) returns the held-out loss that loader.py computes."""
-    command = [sys.executable, "-I", str(Path(__file__).with_name("loader.py"))]
+def load(pytestconfig):
+    """load(**request) returns the held-out loss that loader.py computes. It starts afresh only in the soak."""
+    python = [sys.executable, "-I"] if pytestconfig.getoption("soak") else [python_with_pytorch()]
+    command = [*python, str(Path(__file__).with_name("loader.py"))]
+    variables = environment() | {"TESTS_REIMPORT": "1"}  # a fork forgets the project's modules
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, text=True, env=environment(), **pipes) as loader:
+    with subprocess.Popen(command, text=True, env=variables, **pipes) as loader:
 
         def ask(**request):
             print(json.dumps(request), file=loader.stdin, flush=True)

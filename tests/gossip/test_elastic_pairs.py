@@ -166,13 +166,14 @@ EQUAL, UNEQUAL = [0.1] * 4, [0.1, 0.1, 0.12]  # seconds for a step. At unequal s
 )
 @pytest.mark.costly
 def test_extrapolation_brings_learners_closer_where_the_loss_is_flat_and_is_harmless_elsewhere(
-    monkeypatch, curvature, seconds, most
+    monkeypatch, curvature, seconds, most, soak
 ):
+    looks = range(50 if soak else 15)
     distances = []
     for extrapolates in (False, True):
         job = AdamJob(monkeypatch, curvature, extrapolates, seconds)
         job.run(5)
-        samples = [job.run(0.1) or torch.stack([each.weights for each in job.living]).var(0).mean() for _ in range(50)]
+        samples = [job.run(0.1) or torch.stack([each.weights for each in job.living]).var(0).mean() for _ in looks]
         distances.append(sum(samples) ** 0.5)
     assert distances[1] < most * distances[0]
 

@@ -82,7 +82,7 @@ def test_a_step_sends_its_share_of_the_bytes_and_not_much_less(ratio, name, part
 
 @pytest.mark.parametrize(
     ("name", "size", "distance"),
-    [("matching", 3, 1e-4), ("ring", 4, 10), ("doubling", 4, 10)]
+    [("matching", 3, 1e-4), slow("ring", 4, 10), ("doubling", 4, 10)]
     + [slow("matching", 3, 10), slow("ring", 4, 1e-4), slow("doubling", 4, 1e-4)]
     + [slow(name, 4, each) for name in ("matching", "exponential") for each in (1e-4, 10)],
 )

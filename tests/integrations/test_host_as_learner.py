@@ -1,7 +1,7 @@
 """With one host, the README's options give the unchanged script's weights. With two, scripts resume."""
 
 import pytest
-from conftest import find_program
+from conftest import find_program, slow
 
 NEEDS = {
     "ddp": "torch",
@@ -13,8 +13,11 @@ NEEDS = {
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("hosts", [1, 2])
-@pytest.mark.parametrize("kind", NEEDS)
+@pytest.mark.parametrize(
+    ("kind", "hosts"),
+    [(kind, 1) for kind in NEEDS]
+    + [("ddp", 2), ("horovod", 2), ("trainer", 2), slow("accelerate", 2), slow("lightning", 2)],
+)
 def test_a_host_trains_like_the_unchanged_script(mpirun, torchrun, tmp_path, kind, hosts, soak):
     pytest.importorskip(NEEDS[kind])
     launch = mpirun if kind == "horovod" else torchrun

@@ -76,13 +76,14 @@ def test_under_horovodrun(loaded_python, tmp_path, name):
 
 
 @pytest.mark.parametrize("algo", ["dpsgd", slow("adpsgd")])
-def test_sixteen_learners_on_few_cores_neither_stall_nor_grow(mpirun, tmp_path, algo, soak):
+def test_many_learners_on_few_cores_neither_stall_nor_grow(mpirun, tmp_path, algo, soak):
     """A short form of `python -m benchmarks.reliability --only soak`."""
     options = ["--minutes", 2 if soak else 0.05, "--delay", 0.01, "--algo", algo]
-    mpirun(16, SOAK, *options, "--output", tmp_path / "soak.json")
+    learners = 16 if soak else 6
+    mpirun(learners, SOAK, *options, "--output", tmp_path / "soak.json")
     soaked = json.loads((tmp_path / "soak.json").read_text())
-    assert (soaked["learners"], soaked["stalls"]) == (16, 0)
-    assert soaked["steps"] >= 16 * 25
+    assert (soaked["learners"], soaked["stalls"]) == (learners, 0)
+    assert soaked["steps"] >= learners * 25
 
 
 def test_stopped_learners_end_with_their_launcher(tmp_path):

@@ -108,15 +108,15 @@ def test_the_training_loop_all_reduces_during_the_backward_pass_with_the_result_
     assert f"order: last all-reduce twice all-reduce twice first all-reduce{3 * ' all-reduce'}\n" in done.stdout
 
 
-@pytest.mark.parametrize(("fits", "chosen"), [(7, 16), slow(256, 256)])
+@pytest.mark.parametrize(("fits", "chosen"), [(7, 16), slow(64, 64)])
 def test_a_run_measures_its_link_by_nccl(torchrun, tmp_path, fits, chosen):
     """The task is the user's own, so the timed step includes the GPU's warm-up."""
     program = (*COMPUTING, find_program("counting_task.py"), "--device=cuda", "--max-steps=2", "--output", tmp_path)
-    done = torchrun(4, *program, env={"FITS": str(fits), "RANKS_PER_HOST": "2"})
+    done = torchrun(4, *program, env={"FITS": str(fits), "RANKS_PER_HOST": "2", "WIDTH": "500"})
     assert "by NCCL" in done.stdout and f"--set compression={chosen} pins it" in done.stdout
     assert "is aborted" not in done.stderr
     sent = json.loads((tmp_path / "result.json").read_text())["bytes_sent_between_nodes_per_step"]
-    assert sent == pytest.approx(2e6 / chosen, rel=0.1)
+    assert sent == pytest.approx(5e5 / chosen, rel=0.1)
 
 
 def test_hierarchical_averages_by_nccl_and_only_the_share_that_crosses_reaches_the_host(mpirun):
@@ -187,7 +187,7 @@ SMALL_LSTM = "model_options={layers: 1, cells: 8, bottleneck: null, states: 30, 
 SMALL = {"cv": (), "asr": ("--batch-size", 8, "--warmup", 0, "--set", SMALL_LSTM)}
 
 
-@pytest.mark.parametrize(("area", "algo"), [("cv", "dpsgd"), ("cv", "ssgd"), ("asr", "dpsgd")])
+@pytest.mark.parametrize(("area", "algo"), [slow("cv", "dpsgd"), ("cv", "ssgd"), ("asr", "dpsgd")])
 def test_the_training_program_gives_the_loss_of_cpus(torchrun, tmp_path, area, algo, soak):
     losses = []
     for device in ("cpu", "cuda"):

@@ -72,6 +72,7 @@ def test_a_wrapped_model_stays_an_ordinary_model(request, shared_folder, check, 
             outcomes.write_text(json.dumps(dict.fromkeys(selected, "the job of this check has not ended")))
             launcher, n, *options = JOBS[job]
             launch = request.getfixturevalue(launcher)
+            request.getfixturevalue("soak")  # as an argument it would select the usual jobs for the soak too
 
             def run(checks):
                 (folder / "passed").write_text("")

@@ -16,6 +16,7 @@ pytestmark = pytest.mark.mpi
 COMMAND = ["-m", "tests.simulation"]
 QUICK_SEEDS, FIXED_SEEDS, NIGHTLY_SEEDS = 4, 54, 2000
 NIGHTLY_PARTS = 4  # so that the workers of `pytest -n` share the seeds
+SCENARIO_PARTS = 13
 
 
 def simulate(python, jobs, status=0):
@@ -44,9 +45,9 @@ def test_new_seeds_every_day(loaded_python, part):
     assert_all_hold(loaded_python, range(first, first + count))
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
-def test_scenarios(loaded_python, name):
-    assert_all_hold(loaded_python, [name])
+@pytest.mark.parametrize("part", range(SCENARIO_PARTS))
+def test_scenarios(loaded_python, part):
+    assert_all_hold(loaded_python, list(SCENARIOS)[part::SCENARIO_PARTS])
 
 
 @pytest.mark.slow

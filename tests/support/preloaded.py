@@ -57,7 +57,8 @@ def _load_library() -> None:
     import numpy.ma  # noqa: F401 (otherwise NumPy loads it in each learner)
     import pytest  # noqa: F401
     import torch._dynamo  # otherwise the first optimizer of each learner loads it
-    import torch.distributed.launcher  # noqa: F401
+    import torch.distributed.launcher
+    import torch.utils.serialization  # noqa: F401 (otherwise the first save loads it)
 
     import horovod_dpsgd.script.optimizer  # noqa: F401
 
@@ -99,11 +100,15 @@ def _load_training() -> None:
     import benchmarks.nlp.tasks  # noqa: F401
     import horovod_dpsgd.training.startup.cli  # noqa: F401
     from benchmarks.cv import mnist_task
+    from horovod_dpsgd.terminal import installed
     from horovod_dpsgd.training import Recipe
     from horovod_dpsgd.training.startup import consistency
+    from horovod_dpsgd.training.storage import run_log
 
     get_checkpoint_conversion_mapping("llama")  # the first call compiles the patterns of all models
     consistency.library_digest()  # which is cached
+    for package in run_log.PACKAGES:
+        installed.version(package)  # and so is this
     mnist_task.EVALUATION_BATCH = 1000  # or each rank would page in 40 MB for it
     # Caches the synthetic digits
     mnist_task.MnistTask(Recipe(task="mnist", model="mlp", lr=1, batch_size=1, max_steps=1, synthetic=True))

@@ -130,7 +130,7 @@ def test_what_is_no_count_is_said(text):
 def test_commands_that_start_others_and_tasks_of_decoded_images_do_not_wait_for_torchvision():
     modules = "benchmarks.reproduce, benchmarks.measurements.headroom_check, "
     modules += "benchmarks.measurements.stacked.__main__, benchmarks.cv.image_task"
-    script = f"import sys, {modules}; sys.exit('torchvision' in sys.modules)"
+    script = f"import gc, sys; gc.disable(); import {modules}; sys.exit('torchvision' in sys.modules)"
     run([sys.executable, "-c", script], timeout=HUNG, status=0)
 
 

@@ -6,14 +6,15 @@ import shutil
 
 import pytest
 import yaml
-from conftest import HUNG, REPOSITORY, find_program
+from conftest import HUNG, REPOSITORY, find_program, slow
 from support.hosts import mpirun_hosts
 
 from benchmarks.measurements.harness.mpi import mpirun_on
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(why_not() is not None, reason=why_not() or "")]
-MODEL_BYTES = 4e6
+LARGE = "WIDTH=1000"
+LARGE_BYTES = 4e6
 THEN_COUNT = ["sh", "-c", '"$@" && grep eth0: /proc/net/dev', "sh"]
 MEASURED = r"carries [\d.,]+ Mbit/s and a step computes for \S+ s, .* \(--set compression=(\d+) pins it\)"
 
@@ -21,7 +22,7 @@ MEASURED = r"carries [\d.,]+ Mbit/s and a step computes for \S+ s, .* \(--set co
 @pytest.fixture
 def train(loaded_python, tmp_path):
     def job(name, options="", variables="", hosts=2):
-        """Returns the result, with the output and with the models that the first host has sent."""
+        """Returns the result, with the output and with the large models that the first host has sent."""
         launch = mpirun_on(",".join(f"host{number + 1}:2" for number in range(hosts)), 2 * hosts)
         program = ["env", *variables.split(), loaded_python, str(find_program("counting_task.py")), *options.split()]
         done = run_on_host1([*THEN_COUNT, *launch, *program, f"--output={tmp_path / name}"], HUNG, hosts=hosts)
@@ -29,7 +30,7 @@ def train(loaded_python, tmp_path):
         result = json.loads((tmp_path / name / "result.json").read_text())
         assert yaml.safe_load((tmp_path / name / "config.yaml").read_text()) == result["config"]
         sent = int(done.stdout.split("eth0:")[-1].split()[8])
-        return result | {"output": done.stdout + done.stderr, "models": sent / MODEL_BYTES}
+        return result | {"output": done.stdout + done.stderr, "models": sent / LARGE_BYTES}
 
     return job
 
@@ -45,16 +46,21 @@ def test_a_run_that_has_measured_equals_one_with_the_printed_option(train, task)
     assert re.findall(MEASURED, measured["output"]) == ["256"]
     assert not re.search(MEASURED, pinned["output"])
     assert outcome(measured) == outcome(pinned)
-    assert pinned["models"] < 0.4, "its steps, one coded mean and a sketch"
+
+
+@pytest.mark.parametrize("resumes", [True, slow(False)])
+def test_a_run_sends_only_its_steps_one_coded_mean_and_a_sketch(train, resumes):
+    options = "--max-steps 4 --set compression=256"
+    if resumes:  # the mean of the checkpoint must not cross the link either
+        train("run", "--max-steps 2", LARGE, hosts=1)
+        options += " --resume --resume-average"
+    pinned = train("run", options, LARGE)
+    assert (pinned["ranks_per_learner"], pinned["config"]["auto_keys"]) == (2, ["ranks_per_learner"])
+    assert pinned["models"] < 0.4
 
 
 def test_a_run_chooses_again_when_it_gets_more_hosts_and_then_resumes_exactly(train, tmp_path, soak):
     assert train("run", "--max-steps 2 --batch-size 24", hosts=1)["config"]["compression"] == "none"
-    shutil.copytree(tmp_path / "run", tmp_path / "pinned")
-    pinned = train("pinned", "--resume --resume-average --max-steps 4 --set compression=256")
-    assert (pinned["ranks_per_learner"], pinned["config"]["auto_keys"]) == (2, ["ranks_per_learner"])
-    assert pinned["models"] < 0.4, "the mean of the checkpoint does not cross the link"
-
     hosts = 4 if soak else 3
     grown = train("run", "--resume --resume-average --max-steps 7 --set checkpoint_every=5", "FITS=7", hosts=hosts)
     assert re.findall(MEASURED, grown["output"]) == ["7"]

@@ -1,10 +1,11 @@
 """Jobs whose windows Open MPI gives to UCX, as it does with a Mellanox card. Here UCX is told to accept TCP."""
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
-from conftest import HUNG, REPOSITORY, mpi_library, one_afresh, run, slow
+from conftest import HUNG, REPOSITORY, find_program, mpi_library, one_afresh, run, slow
 from support.hosts import mpirun_hosts
 
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
@@ -17,7 +18,6 @@ pytestmark = [
 HERE = Path(__file__).parent
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
 ONE_NETWORK, TWO_NETWORKS = None, "10gbit,10gbit"
-LARGE_MODEL = ("--synthetic", "--batch-size", 8, "--set", "model_options.hidden=[1400]", "--set", "eval_own=false")
 
 # Runs a script. The last learner gets SIGTERM when the run has logged its first steps
 TERMINATED = """
@@ -33,17 +33,21 @@ runpy.run_path(sys.argv[0], run_name="__main__")
 """
 
 
-def under_ucx(pml, networks, *words, status=0, each=2):
+def on_two_hosts(networks, *words, status=0, each=2):
     """Runs `each` learners on each of two hosts, and returns their output."""
-    settings = {"pml": pml, "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
-    options = [word for name, value in settings.items() for word in ("--mca", name, value)]
-    options += ["-x", "UCX_TLS", "-x", "PYTHONPATH", "-x", "OMP_NUM_THREADS"]
-    # UCX's own Put over TCP crashes if a read in its middle finds no data. Without it, UCX emulates Put by messages
-    options += ["-x", "UCX_TCP_PUT_ENABLE=n"]
-    command = ["mpirun", "-np", str(2 * each), *mpirun_hosts(each), *options, *map(str, words)]
-    done = run_on_host1(command, HUNG, rate=networks, env={"PYTHONPATH": str(REPOSITORY)})
+    command = ["mpirun", "-np", str(2 * each), *mpirun_hosts(each), "-x", "PYTHONPATH", "-x", "OMP_NUM_THREADS"]
+    done = run_on_host1([*command, *map(str, words)], HUNG, rate=networks, env={"PYTHONPATH": str(REPOSITORY)})
     assert done.returncode == status, done.stdout[-3000:] + done.stderr[-3000:]
     return done.stdout + done.stderr
+
+
+def under_ucx(pml, networks, *words, **keywords):
+    settings = {"pml": pml, "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
+    options = [word for name, value in settings.items() for word in ("--mca", name, value)]
+    options += ["-x", "UCX_TLS"]
+    # UCX's own Put over TCP crashes if a read in its middle finds no data. Without it, UCX emulates Put by messages
+    options += ["-x", "UCX_TCP_PUT_ENABLE=n"]
+    return on_two_hosts(networks, *options, *words, **keywords)
 
 
 def result(folder):
@@ -57,7 +61,7 @@ def jobs(pml, networks):
     return pytest.mark.parametrize(("pml", "networks"), cases)
 
 
-@jobs("ob1", TWO_NETWORKS)
+@jobs("ob1", ONE_NETWORK)
 def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, networks, soak):
     """One learner is no fork, so that it ends as a user's does."""
     each, rounds = (2, 4) if soak else (1, 3)
@@ -65,7 +69,7 @@ def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, net
     assert under_ucx(pml, networks, *program, each=each).count("has not grown") == 2 * each
 
 
-@jobs("ob1", ONE_NETWORK)
+@jobs("ucx", ONE_NETWORK)
 def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks, soak):
     run([loaded_python, str(REPOSITORY / "benchmarks/cv/mnist.py")], HUNG, 0)  # the hosts cannot download it
     length = () if soak else ("--max-steps", 300, "--batch-size", 400)
@@ -77,20 +81,26 @@ def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks, s
     assert result(tmp_path)["heldout"]["error_percent"] < (3.5 if soak else 12)
 
 
-@jobs("ucx", ONE_NETWORK)
-def test_a_large_model_crosses_by_quarters_and_resumes_exactly_after_sigterm(loaded_python, tmp_path, pml, networks):
-    options = (*LARGE_MODEL, "--max-steps", 100_000, "--log-every", 2, "--output", tmp_path / "parts")
-    output = under_ucx(pml, networks, loaded_python, "-c", TERMINATED, TRAIN, *options, status=128 + 15)
+@jobs("ob1", ONE_NETWORK)
+def test_a_large_model_crosses_by_quarters_and_resumes_exactly_after_sigterm(
+    loaded_python, tmp_path, pml, networks, soak
+):
+    """Ranks that share a core spin in UCX, so the short form goes on without it after the signal."""
+    train, hidden = (TRAIN, 1400) if soak else (find_program("train_as_if_large.py"), 200)
+    model = ("--synthetic", "--batch-size", 8, "--set", f"model_options.hidden=[{hidden}]", "--set", "eval_own=false")
+    options = (*model, "--max-steps", 100_000, "--log-every", 2, "--output", tmp_path / "parts")
+    output = under_ucx(pml, networks, loaded_python, "-c", TERMINATED, train, *options, status=128 + 15)
     assert "topology auto has chosen hierarchical with compression=4" in output
     steps = json.loads((tmp_path / "parts/interrupted.json").read_text())["step"] + 3
 
-    resume = ("--recipe", "mnist-default", *LARGE_MODEL, "--max-steps", steps)
-    under_ucx(pml, networks, loaded_python, TRAIN, *resume, "--output", tmp_path / "parts", "--resume")
-    under_ucx(pml, networks, loaded_python, TRAIN, *resume, "--output", tmp_path / "whole")
+    resume = ("--recipe", "mnist-default", *model, "--max-steps", steps)
+    launch = partial(under_ucx, pml, networks) if soak else partial(on_two_hosts, networks)
+    launch(loaded_python, train, *resume, "--output", tmp_path / "parts", "--resume")
+    launch(loaded_python, train, *resume, "--output", tmp_path / "whole")
     parts, whole = result(tmp_path / "parts"), result(tmp_path / "whole")
     assert (parts["topology"], parts["config"]["compression"]) == ("hierarchical", 4)
     assert parts["heldout"] == whole["heldout"] and parts["consensus_distance"] == whole["consensus_distance"] > 0
-    weights = 784 * 1400 + 1400 + 1400 * 10 + 10
+    weights = 784 * hidden + hidden + hidden * 10 + 10
     assert 2 * parts["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 4, rel=0.01)  # two learners
 
 

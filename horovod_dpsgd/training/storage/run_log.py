@@ -31,6 +31,9 @@ METRICS = "metrics.jsonl"
 RESULT = "result.json"
 INTERRUPTED = "interrupted.json"
 
+# A result records their versions
+PACKAGES = ("torch", "torchvision", "numpy", "mpi4py", "horovod", "transformers", "tokenizers")
+
 
 class SilentRunLog:
     """The log of the learners that do not write."""
@@ -159,8 +162,7 @@ def describe_speed(samples_per_second: float, tokens_per_sample: int | None) -> 
 
 def versions() -> dict[str, str]:
     """Return the versions of all that a result may depend on."""
-    packages = ("torch", "torchvision", "numpy", "mpi4py", "horovod", "transformers", "tokenizers")
-    found = {name: installed.version(name) or "not installed" for name in packages}
+    found = {name: installed.version(name) or "not installed" for name in PACKAGES}
     library = connect_any().group.name
     return {"horovod_dpsgd": __version__, "python": platform.python_version(), **found, "mpi_library": library}
 

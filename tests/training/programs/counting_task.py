@@ -1,8 +1,8 @@
 """A training script whose task and network remember each pass, in all the usual ways.
 
-The network has a million weights, so `topology: auto` makes each host one learner. FITS=N replaces the outcome of the
-link's measurement, which depends on timing. RANKS_PER_HOST divides the ranks of one torchrun among hosts. With
-AS_BUILT_IN the task passes for one of the project's own.
+The network has WIDTH x WIDTH weights, and `topology: auto` makes each host one learner however few these are. FITS=N
+replaces the outcome of the link's measurement, which depends on timing. RANKS_PER_HOST divides the ranks of one
+torchrun among hosts. With AS_BUILT_IN the task passes for one of the project's own.
 """
 
 import itertools
@@ -12,16 +12,17 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from horovod_dpsgd.algorithms import link_fit
+from horovod_dpsgd.algorithms import auto_topology, link_fit
 from horovod_dpsgd.training import Score, Task, main
 
+WIDTH = int(os.environ.get("WIDTH", 200))
 CALLS = itertools.count(1)  # state that no run could restore
 
 
 class Network(nn.Sequential):
     def __init__(self):
-        super().__init__(nn.Linear(1000, 1000), nn.BatchNorm1d(1000), nn.Dropout(), nn.Linear(1000, 2))
-        self.register_buffer("center", torch.zeros(1000))
+        super().__init__(nn.Linear(WIDTH, WIDTH), nn.BatchNorm1d(WIDTH), nn.Dropout(), nn.Linear(WIDTH, 2))
+        self.register_buffer("center", torch.zeros(WIDTH))
         self.register_buffer("passes", torch.zeros(()))
 
     def forward(self, x):
@@ -36,7 +37,7 @@ class Counting(Task):
     chance_loss = 1e9
 
     def __init__(self, *_):
-        self.inputs = torch.randn(self.samples, 1000)
+        self.inputs = torch.randn(self.samples, WIDTH)
 
     def make_model(self):
         return Network()
@@ -58,6 +59,7 @@ class Counting(Task):
 
 
 if __name__ == "__main__":
+    auto_topology.MIN_WEIGHTS = 0
     if "RANKS_PER_HOST" in os.environ:
         os.environ["GROUP_RANK"] = str(int(os.environ["RANK"]) // int(os.environ["RANKS_PER_HOST"]))
     if "AS_BUILT_IN" in os.environ:

@@ -307,10 +307,11 @@ def coded() -> None:
 
 def coding_thread() -> None:
     """A thread makes codecs between two steps, and averages with small and large messages as it does on CPUs."""
+    fractions = (0.01, 1, 1, 1) if IS_LONG else (0.01, 1, 1)
 
     def average(flats: list[parameters.FlatParameters], pair: list[PendingWeights]) -> None:
         codecs = [ModuloCodec(flat, 64, topology.Matching(2), [0, 0]) for flat in flats]
-        rounds = [[codec.part(0.5, fraction) for codec in codecs] for fraction in (0.01, 1, 1, 1)]
+        rounds = [[codec.part(0.5, fraction) for codec in codecs] for fraction in fractions]
         rounds += [[CopyCodec(flat, is_rounded) for flat in flats] for is_rounded in (True, False)]
         for number, codecs in enumerate(rounds):
             one, other = (weights.encode(codec, number) for weights, codec in zip(pair, codecs, strict=True))

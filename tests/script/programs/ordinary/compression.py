@@ -13,6 +13,7 @@ from torch import nn
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.errors import ModelError
 from tests.support import problems
+from tests.support.forms import IS_LONG
 
 OPTIONS = [
     {},
@@ -30,7 +31,7 @@ def wide_model() -> nn.Module:
 
 
 def check_learners_come_together_at_their_mean() -> None:
-    for options in OPTIONS:
+    for options in OPTIONS if IS_LONG else (OPTIONS[1], *OPTIONS[-2:]):
         model = wide_model()
         optimizer = wrap(model, compression=8, **options)
         for step in range(3):

@@ -1,0 +1,9 @@
+"""benchmarks/cv/train.py, in which `topology: auto` treats every model as a large one, since small ones save time."""
+
+import runpy
+from pathlib import Path
+
+from horovod_dpsgd.algorithms import auto_topology
+
+auto_topology.MIN_WEIGHTS = 0
+runpy.run_path(str(Path(__file__).parents[3] / "benchmarks/cv/train.py"), run_name="__main__")
