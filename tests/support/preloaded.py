@@ -57,8 +57,7 @@ def _load_library() -> None:
     import numpy.ma  # noqa: F401 (otherwise NumPy loads it in each learner)
     import pytest  # noqa: F401
     import torch._dynamo  # otherwise the first optimizer of each learner loads it
-    import torch.distributed.launcher
-    import torch.utils.serialization  # noqa: F401 (otherwise the first save loads it)
+    import torch.distributed.launcher  # noqa: F401
 
     import horovod_dpsgd.script.optimizer  # noqa: F401
 
@@ -89,6 +88,7 @@ def _load_training() -> None:
     import pydantic  # noqa: F401
     import timm  # noqa: F401
     import torch.distributed.checkpoint.state_dict
+    import torch.utils.serialization  # otherwise the first save loads it
     import torch.utils.tensorboard  # noqa: F401
     import torchaudio  # noqa: F401
     import torchvision  # noqa: F401

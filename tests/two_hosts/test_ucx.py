@@ -69,7 +69,7 @@ def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, net
     assert under_ucx(pml, networks, *program, each=each).count("has not grown") == 2 * each
 
 
-@jobs("ucx", ONE_NETWORK)
+@jobs("ob1", ONE_NETWORK)
 def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks, soak):
     run([loaded_python, str(REPOSITORY / "benchmarks/cv/mnist.py")], HUNG, 0)  # the hosts cannot download it
     length = () if soak else ("--max-steps", 300, "--batch-size", 400)
