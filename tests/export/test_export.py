@@ -35,7 +35,7 @@ def load(pytestconfig):
 
 
 @pytest.mark.parametrize("row", [(slow if row.slow else pytest.param)(row, id=row.name) for row in ROWS])
-def test_the_export_gives_the_heldout_loss_of_the_run(row, load, loaded_python, tmp_path):
+def test_the_export_gives_the_heldout_loss_of_the_run(row, load, loaded_python, tmp_path, soak):
     recipe, folder = tmp_path / "recipe.yaml", tmp_path / "run"
     recipe.write_text(yaml.safe_dump(json.loads(json.dumps(row.prepare(tmp_path), default=str))))
     variables = {"TORCH_HOME": str(tmp_path / "torch")}  # where a row may put weights for torchvision

@@ -14,7 +14,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from conftest import REPOSITORY, python_with_pytorch, slow
+from conftest import REPOSITORY, python_with_pytorch
 from support.markdown_tables import cells_of
 
 from benchmarks import landscape, model_costs, reproduce
@@ -212,7 +212,7 @@ def test_a_run_that_learns_little_has_failed_too(tmp_path):
 
 
 # One of each kind of report
-@pytest.mark.parametrize("name", ["table-10", "figure-1c", "figure-3", slow("figure-10"), slow("table-2")])
+@pytest.mark.parametrize("name", ["table-10", "figure-1c", "figure-3", "figure-10", "table-2"])
 def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
     stored = REPOSITORY / "results" / EXPERIMENTS[name].runs
     reproduced(name, "--seeds", "3", "--report-only", "--keep", str(stored / "raw"), "--results", str(tmp_path))

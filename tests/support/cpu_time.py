@@ -1,7 +1,7 @@
 """A plugin that lists the tests with the most CPU time, including that of the ranks that they start.
 
 The suite is bound by CPU time, and pytest's `--durations` also counts waiting. Forked ranks are children of a server
-(preloaded.py), which adds their time to a file. The sshd of the emulated hosts passes its name on.
+(preloaded.py), which adds their time to a file. The sshd of the emulated hosts passes on that file's name.
 """
 
 import os

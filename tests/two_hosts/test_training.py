@@ -58,14 +58,12 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
 
 
 def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded_python, tmp_path, soak):
-    program, hidden = (TRAIN, 1400) if soak else (str(find_program("train_as_if_large.py")), 200)
-
     def train(name, steps, *options, each=2):
-        recipe = f"--recipe mnist-default --synthetic --batch-size 16 --lr 0.001 --set model_options.hidden=[{hidden}]"
+        recipe = "--recipe mnist-default --synthetic --batch-size 16 --lr 0.001 --set model_options.hidden=[1400]"
         recipe += " --set optimizer=adamw --set rescale_updates=true --set eval_own=false --set compression=16"
         words = [*recipe.split(), "--max-steps", str(steps), "--output", str(tmp_path / name), *options]
         done = run_on_host1(
-            ["mpirun", "-np", str(2 * each), *mpirun_hosts(each), loaded_python, program, *words], timeout=HUNG
+            ["mpirun", "-np", str(2 * each), *mpirun_hosts(each), loaded_python, TRAIN, *words], timeout=HUNG
         )
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
         return done.stdout + done.stderr, json.loads((tmp_path / name / "result.json").read_text())
@@ -74,8 +72,8 @@ def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded
     output, whole = train("whole", steps)
     assert "2 learners of 2 ranks on 2 hosts, " in output
     assert "topology auto has chosen ranks_per_learner=2 with compression=16" in output
-    weights = 784 * hidden + hidden + hidden * 10 + 10
-    assert 0.98 < 2 * whole["bytes_sent_between_nodes_per_step"] / (4 * weights / 16) <= 1
+    weights = 784 * 1400 + 1400 + 1400 * 10 + 10
+    assert 2 * whole["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 16, rel=0.01)
 
     train("parts", 5 if soak else 2)
     _, parts = train("parts", steps, "--resume", "--diagnostics", "--set", "diagnostics_samples=64")

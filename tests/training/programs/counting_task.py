@@ -1,4 +1,4 @@
-"""A training script whose task and network remember each pass, in all the usual ways.
+"""A training script whose task and network remember each pass.
 
 The network has WIDTH x WIDTH weights, and `topology: auto` makes each host one learner however few these are. FITS=N
 replaces the outcome of the link's measurement, which depends on timing. RANKS_PER_HOST divides the ranks of one

@@ -14,7 +14,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from tests.support import problems
-from tests.support.forms import IS_LONG
 
 BATCHES, LIMIT = 14, 0.5
 FIRST = 2  # batches without surprises: in the first steps partners need this learner's step() to finish their own
@@ -104,7 +103,7 @@ def run(loop: Loop, actions: list[list[Action]]) -> None:
 
 @ANSWERING_SOON
 def check_every_update_is_made_and_only_taken_steps_count() -> None:
-    for seed in range(12 if IS_LONG else 6):
+    for seed in range(12):
         generator = random.Random(seed)
         has_ddp = not learners.group.uses_mpi and seed % 3 > 0
         has_barrier = not has_ddp or generator.random() < 0.5  # without either, the library has to guess
