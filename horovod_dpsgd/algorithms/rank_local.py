@@ -80,17 +80,13 @@ def untrained(model: nn.Module, ranks: Learners) -> dict[str, Tensor]:
     ids = unclaimed(model)
     if not ids:
         return {}
-    ids -= _trained_by_local_optimizers() | ddp.ignored(model)
+    ids -= trained_by_local_optimizers() | ddp.ignored(model)
     named = {name: p for name, p in model.named_parameters() if id(p) in ids}
     common = set.intersection(*ranks.gather({(name, p.shape) for name, p in named.items()}))
     return {name: p for name, p in named.items() if (name, p.shape) in common}
 
 
-def _held_by_wrapped_optimizers() -> set[int]:
-    return {id(p) for optimizer in _optimizers for p in parameters_of(optimizer)}
-
-
-def _trained_by_local_optimizers() -> set[int]:
+def trained_by_local_optimizers() -> set[int]:
     """Return the ids of the trainable parameters that each rank updates with a plain optimizer.
 
     An optimizer that shares parameters with a wrapped one does not count: it is for another stage of the training.
@@ -103,6 +99,10 @@ def _trained_by_local_optimizers() -> set[int]:
             if wrapped.isdisjoint(map(id, held)):
                 ids |= {id(p) for p in held if p.requires_grad}
     return ids
+
+
+def _held_by_wrapped_optimizers() -> set[int]:
+    return {id(p) for optimizer in _optimizers for p in parameters_of(optimizer)}
 
 
 @torch.no_grad()

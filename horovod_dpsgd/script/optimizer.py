@@ -38,7 +38,7 @@ from horovod_dpsgd.script.elastic.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.script.elastic.script_check import ElasticScriptCheck
 from horovod_dpsgd.script.epochs import Epochs, Intervals
 from horovod_dpsgd.script.run import TrainingRun
-from horovod_dpsgd.script.state import state_sync
+from horovod_dpsgd.script.state import state_sync, untrained
 from horovod_dpsgd.script.step.participant import Participant, answer_peers
 from horovod_dpsgd.script.wrapper import Wrapper, unless_wrapped_has_it
 from horovod_dpsgd.system import processes
@@ -659,6 +659,7 @@ def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: st
     with learners.inside("DecentralizedOptimizer()"):
         was_trained = state_sync.start_from_mean(replica.model, learners.fixed_group)
         algorithm = choice.make_algorithm(replica, learners, settings, kind)
+        untrained.broadcast_when_wrapped(algorithm.model, algorithm.learners)
         if not was_trained:
             state_sync.broadcast_state(algorithm)
         return algorithm

@@ -23,4 +23,4 @@ def test_a_host_trains_like_the_unchanged_script(mpirun, torchrun, tmp_path, kin
     launch = mpirun if kind == "horovod" else torchrun
     done = launch(2 * hosts, find_program("host_as_learner.py"), kind, hosts, cwd=tmp_path)
     assert done.stdout.count("all agree") == 2 * hosts
-    assert ("0.weight, 0.bias differed between ranks until now" in done.stderr) == ((kind, hosts) == ("horovod", 1))
+    assert done.stderr.count("gave all ranks rank 0's late.weight,") == ((kind, hosts) == ("horovod", 1))

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import averaging, rank_local
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.base import broadcast_parameters, copy_state, map_state
+from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.moving import Followers, fingerprint
 from horovod_dpsgd.formats import FORMAT
@@ -24,10 +24,11 @@ from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_stati
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
+from horovod_dpsgd.script.state import untrained
 from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.state.frozen_weights import SavedWeights, fingerprint_functions
 from horovod_dpsgd.script.state.progress import Progress
-from horovod_dpsgd.script.warnings import listed, log
+from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.upgrade import DECENTRALIZED
 
 # The checksums of tensors when the optimizer of their model was closed. PyTorch's count of writes to a tensor misses
@@ -210,8 +211,6 @@ class StateSync:
             algorithm.go_on(first.step or 0)
             algorithm.load_own_state(self._own_state)
             self._own_state = {}  # an outer optimizer's is twice the model
-            if not first.step:  # these states were saved before the broadcast below
-                return _broadcast_untrained(algorithm, has_loaded=False)
             return True
         shares_state = any(peer.loaded for peer in everyone) and not all(
             peer.loaded and peer.saved_by is None for peer in everyone
@@ -231,37 +230,12 @@ class StateSync:
         if differ:
             algorithm.broadcast_weights()
         if not first.weights_may_differ:
-            has_kept &= _broadcast_untrained(algorithm, has_loaded=differ)
+            has_kept &= untrained.broadcast_at_first_step(algorithm.model, algorithm.learners)
         if differ or shares_state:
             broadcast_state(algorithm)
         if shares_state or not first.weights_may_differ:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
         return has_kept
-
-
-def _broadcast_untrained(algorithm: Adaptable, has_loaded: bool) -> bool:
-    """Broadcast the unclaimed parameters that no rank trains, and return whether this rank has kept its values.
-
-    The constructor cannot do it, since a script may create the optimizer of its rank-local parameters afterwards.
-
-    Args:
-        has_loaded: Whether rank 0 has loaded a checkpoint since, so that they are expected to differ.
-    """
-    learners = algorithm.learners
-    untrained = rank_local.untrained(algorithm.model, learners)
-    if not untrained:
-        return True
-    before = checksum(untrained.values())
-    broadcast_parameters(untrained, learners)
-    has_kept = checksum(untrained.values()) == before
-    were_equal = all(learners.gather(has_kept))
-    if not were_equal and not has_loaded and learners.rank == 0:
-        log.warning(
-            "%s differed between ranks until now, and no optimizer trains them. Copies of them and cached features "
-            "are outdated: freeze or broadcast these parameters before you wrap the optimizer",
-            listed(list(untrained)),
-        )
-    return has_kept
 
 
 def _fingerprint(state: dict[str, Any], of: Callable[[Tensor], int] = fingerprint) -> int:

@@ -176,6 +176,37 @@ def check_backbones_that_are_frozen_or_reset_after_wrapping():
         optimizer.close()
 
 
+def check_a_backbone_is_equal_as_soon_as_the_optimizer_is_wrapped():
+    """So it is in a snapshot too, and the first step is the same as after the script's own broadcast."""
+    states = []
+    for broadcasts in (False, True):
+        torch.manual_seed(RANK)
+        model = Centered().layers
+        if broadcasts:
+            hvd.broadcast_parameters(model.state_dict(), root_rank=0)
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, **OPTIONS)
+        check_learner_agrees(model)
+        model(batches(0)).square().sum().backward()
+        optimizer.step()
+        states.append(final_state(model, optimizer, OPTIONS))
+    torch.testing.assert_close(*states, rtol=0, atol=0)
+
+
+def check_a_table_whose_optimizer_is_created_after_wrapping():
+    """It starts from rank 0's, with a warning. A second stage leaves it as each rank has trained it."""
+    torch.manual_seed(RANK)
+    model = nn.ModuleDict(dict(dense=Centered().layers, late=nn.Embedding(4, 8)))
+    for distinct_tables in (1, 2):
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model.dense), model, **OPTIONS)
+        local = adamw(model.late)
+        assert len(set(hvd.allgather_object(model.late.weight.sum().item()))) == distinct_tables
+        model.dense(batches(0) + model.late.weight).square().sum().backward()
+        optimizer.step()
+        local.step()
+        optimizer.close()
+        del local
+
+
 def check_an_overflow_in_a_short_step():
     whole = 2, 1
     overflowing = 1, torch.inf if RANK else 1
@@ -338,6 +369,8 @@ for number, script in enumerate(SCRIPTS[KIND] if IS_LONG or HOSTS == 1 else SCRI
 if (KIND, HOSTS) == ("horovod", 1):
     check_scripts_of_0_10_0()
     check_backbones_that_are_frozen_or_reset_after_wrapping()
+    check_a_backbone_is_equal_as_soon_as_the_optimizer_is_wrapped()
+    check_a_table_whose_optimizer_is_created_after_wrapping()
     check_an_overflow_in_a_short_step()
 if (KIND, HOSTS) == ("accelerate", 1):
     check_an_expanded_buffer_and_a_probe_after_a_plain_backward()
