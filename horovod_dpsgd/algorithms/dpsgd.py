@@ -173,6 +173,7 @@ class DPSGD(Decentralized):
             self._sketches.close()
         self._connect(settings)
         self.exchange.restart(self.step)
+        self.replica.may_load_unequal_weights = True  # layers such as Embedding(max_norm=...) leave its ranks unequal
         self.load_own_state(state)
 
     # Saving and resuming

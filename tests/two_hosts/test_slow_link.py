@@ -48,6 +48,12 @@ def test_a_run_that_has_measured_equals_one_with_the_printed_option(train, task)
     assert outcome(measured) == outcome(pinned)
 
 
+def test_a_first_step_that_leaves_the_ranks_unequal_is_measured(torchrun, tmp_path):
+    variables = {"FITS": "7", "RANKS_PER_HOST": "2", "WRITES_WEIGHTS": "1"}
+    done = torchrun(4, find_program("counting_task.py"), "--max-steps=2", "--output", tmp_path, env=variables)
+    assert re.findall(MEASURED, done.stdout) == ["7"]
+
+
 @pytest.mark.parametrize("resumes", [True, slow(False)])
 def test_a_run_sends_only_its_steps_one_coded_mean_and_a_sketch(train, resumes):
     options = "--max-steps 4 --set compression=256"

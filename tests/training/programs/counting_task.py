@@ -2,7 +2,8 @@
 
 The network has WIDTH x WIDTH weights, and `topology: auto` makes each host one learner however few these are. FITS=N
 replaces the outcome of the link's measurement, which depends on timing. RANKS_PER_HOST divides the ranks of one
-torchrun among hosts. With AS_BUILT_IN the task passes for one of the project's own.
+torchrun among hosts. With AS_BUILT_IN the task passes for one of the project's own. With WRITES_WEIGHTS it
+leaves the ranks of a learner unequal.
 """
 
 import itertools
@@ -52,6 +53,8 @@ class Counting(Task):
         x = batch[0].mul_(2)
         if os.environ.get("TASK_REMEMBERS"):  # no checkpoint holds this
             x = x + 1 / next(CALLS)
+        if os.environ.get("WRITES_WEIGHTS"):  # as Embedding(max_norm=...) does, to other rows on each rank
+            next(model.parameters()).data[int(os.environ["RANK"])] *= 0.5
         return nn.functional.cross_entropy(model(x), batch[1])
 
     def score(self, model, batch):
