@@ -186,7 +186,7 @@ class Algorithm(ABC):
 
     def _synchronized(self, named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
         """Return these tensors of the model, `unwrapped`, except those that each rank may keep for itself."""
-        ignored = ddp.ignored(self.model) | rank_local.unclaimed(self.model)
+        ignored = ddp.ignored(self.model) | rank_local.kept(self.model)
         kept = [(name, tensor) for name, tensor in named if id(tensor) not in ignored]
         return dict(unwrapped(kept))
 
@@ -196,15 +196,7 @@ class Algorithm(ABC):
         Raises ModelError as `broadcast_parameters` does.
         """
         buffers = self._synchronized(self.model.named_buffers())
-        broadcast_parameters(buffers | self.named_weights() | self._unclaimed_averages(), self.learners)
-
-    def _unclaimed_averages(self) -> dict[str, torch.Tensor]:
-        """Return the moving averages among `rank_local.unclaimed`, if the weights that they follow will be replaced."""
-        ids = rank_local.unclaimed(self.model)
-        if not ids or len(set(self.learners.gather(checksum(self.named_weights().values())))) == 1:
-            return {}
-        ids -= rank_local.find(self.model, self.learners, has_trained=False) | ddp.ignored(self.model)
-        return {name: p for name, p in self.model.named_parameters() if id(p) in ids}
+        broadcast_parameters(buffers | self.named_weights(), self.learners)
 
     def held_parameters(self) -> Iterator[torch.Tensor]:
         """Yield all parameters that the optimizer holds, frozen ones too."""

@@ -1,6 +1,5 @@
 """Helpers that depend on how PyTorch saves and loads the state of an optimizer."""
 
-import gc
 import inspect
 import sys
 import threading
@@ -13,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.pytorch.optimizers import parameters_of
+from horovod_dpsgd.system.instances import instances_of
 
 WRAPPERS = ("_orig_mod", "module", "_checkpoint_wrapped_module")  # in the names of tensors
 
@@ -30,9 +30,8 @@ def wait_for_staging() -> None:
     """
     kind = getattr(sys.modules.get("torch.distributed.checkpoint.staging"), "DefaultStager", None)
     if kind and any(thread.name.startswith("ThreadPoolExecutor") for thread in threading.enumerate()):
-        for thing in gc.get_referrers(kind, *kind.__subclasses__()):
-            if issubclass(type(thing), kind):
-                thing.synchronize_staging()
+        for stager in instances_of(kind):
+            stager.synchronize_staging()
 
 
 def own_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:

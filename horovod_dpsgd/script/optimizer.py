@@ -38,7 +38,7 @@ from horovod_dpsgd.script.elastic.asynchronous_run import AsynchronousRun
 from horovod_dpsgd.script.elastic.script_check import ElasticScriptCheck
 from horovod_dpsgd.script.epochs import Epochs, Intervals
 from horovod_dpsgd.script.run import TrainingRun
-from horovod_dpsgd.script.state import state_sync, untrained
+from horovod_dpsgd.script.state import state_sync
 from horovod_dpsgd.script.step.participant import Participant, answer_peers
 from horovod_dpsgd.script.wrapper import Wrapper, unless_wrapped_has_it
 from horovod_dpsgd.system import processes
@@ -187,7 +187,7 @@ class DecentralizedOptimizer(Wrapper):
             if horovod_compat.is_in_use() or backward_passes_per_step > 1:
                 replica.set_passes_per_step(backward_passes_per_step)
             if not (is_elastic or is_sharded):
-                rank_local.register(optimizer, replica.model, _left_alone(model))
+                rank_local.register(optimizer, replica.model, _left_alone(model), job)
             lifetime.before_new_optimizer(job, replica.model)
             graph, mixing = choice.choose_topology(topology, mixing, replica, seed, asynchronous)
             settings = Settings.of(
@@ -659,7 +659,6 @@ def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: st
     with learners.inside("DecentralizedOptimizer()"):
         was_trained = state_sync.start_from_mean(replica.model, learners.fixed_group)
         algorithm = choice.make_algorithm(replica, learners, settings, kind)
-        untrained.broadcast_when_wrapped(algorithm.model, algorithm.learners)
         if not was_trained:
             state_sync.broadcast_state(algorithm)
         return algorithm

@@ -1,12 +1,13 @@
 """Keep learning rate schedulers at the job's step, which may advance by zero or several during one local step."""
 
 import copy
-import gc
 from collections.abc import Iterable
 from typing import Any
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+
+from horovod_dpsgd.system.instances import instances_of
 
 
 class SchedulerCorrection:
@@ -85,7 +86,7 @@ def has_unregistered_scheduler(optimizer: Optimizer, registered: list[Any]) -> b
     suspects = {id(group) for group in optimizer.param_groups if "initial_lr" in group}
     suspects -= groups_of([*registered, *schedulers_among(attributes)])
     # Scripts set that key themselves too, and an optimizer does not know its schedulers
-    return bool(suspects and suspects & groups_of(o for o in gc.get_objects() if issubclass(type(o), LRScheduler)))
+    return bool(suspects and suspects & groups_of(instances_of(LRScheduler)))
 
 
 def _position(scheduler: Any) -> int:

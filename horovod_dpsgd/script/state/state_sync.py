@@ -24,11 +24,10 @@ from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_stati
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
-from horovod_dpsgd.script.state import untrained
 from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.state.frozen_weights import SavedWeights, fingerprint_functions
 from horovod_dpsgd.script.state.progress import Progress
-from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.script.warnings import listed, log
 from horovod_dpsgd.upgrade import DECENTRALIZED
 
 # The checksums of tensors when the optimizer of their model was closed. PyTorch's count of writes to a tensor misses
@@ -192,6 +191,7 @@ class StateSync:
         Returns whether this learner has kept its weights: if not, gradients that it took before are of other weights.
         """
         algorithm = self.algorithm
+        _find_local_optimizers(algorithm)
         weights = checksum(algorithm.named_weights().values())
         progress = self.progress.state_dict() | self.positions.state_dict()
         if isinstance(algorithm, Decentralized):
@@ -229,13 +229,22 @@ class StateSync:
         has_kept = not differ or weights == first.weights
         if differ:
             algorithm.broadcast_weights()
-        if not first.weights_may_differ:
-            has_kept &= untrained.broadcast_at_first_step(algorithm.model, algorithm.learners)
         if differ or shares_state:
             broadcast_state(algorithm)
         if shares_state or not first.weights_may_differ:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
         return has_kept
+
+
+def _find_local_optimizers(algorithm: Adaptable) -> None:
+    """Exempt the parameters of plain optimizers from broadcasts, and warn if that comes too late. Collective."""
+    overwritten = rank_local.begin_training(algorithm.model, algorithm.learners)
+    if overwritten and algorithm.learners.rank == 0:
+        log.warning(
+            "DecentralizedOptimizer() gave all ranks rank 0's %s, because no optimizer held these parameters yet. "
+            "To keep each rank's own values, create their optimizer before you wrap the other one",
+            listed(overwritten),
+        )
 
 
 def _fingerprint(state: dict[str, Any], of: Callable[[Tensor], int] = fingerprint) -> int:

@@ -5,6 +5,7 @@ resumed script must end like an uninterrupted one.
 """
 
 import copy
+import gc
 import json
 import os
 import sys
@@ -192,6 +193,49 @@ def check_a_backbone_is_equal_as_soon_as_the_optimizer_is_wrapped():
     torch.testing.assert_close(*states, rtol=0, atol=0)
 
 
+def check_a_backbone_that_rank_0_loads_or_all_reset():
+    """Its buffers are broadcast with it, and so are parameters that replace its own."""
+    for assigns in (False, True):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(8, 8), Centered().eval())
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model[0]), model, **OPTIONS)
+        loaded = {name: torch.full_like(value, 0.1) for name, value in model[1].state_dict().items()}
+        if RANK == 0:
+            model[1].load_state_dict(loaded, assign=assigns)
+        model[1].layers(model[0](batches(0))).sum().backward()
+        optimizer.step()
+        torch.testing.assert_close(dict(model[1].state_dict()), loaded)
+        optimizer.close()
+
+    torch.manual_seed(RANK)
+    model[1].layers[0].reset_parameters()
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model[0]), model, **OPTIONS)
+    check_learner_agrees(model)
+    optimizer.close()
+
+
+def check_the_optimizers_of_an_earlier_stage_do_not_count():
+    """Rank 0 alone still has the wrapped one, and has dropped a plain one that is not collected yet."""
+    torch.manual_seed(RANK)
+    model = nn.Sequential(*(nn.Linear(8, 8) for _ in range(3)))
+    earlier = dpsgd.DecentralizedOptimizer(adamw(model[0]), model[0], **OPTIONS)
+    earlier.close()
+    if RANK != 0:
+        del earlier
+    gc.collect()
+    gc.disable()
+    if RANK == 0:
+        cycle = [adamw(model[1])]
+        cycle.append(cycle)
+        del cycle
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, **OPTIONS)
+    gc.enable()
+    model(batches(0)).sum().backward()
+    optimizer.step()
+    check_learner_agrees(model)
+    optimizer.close()
+
+
 def check_a_table_whose_optimizer_is_created_after_wrapping():
     """It starts from rank 0's, with a warning. A second stage leaves it as each rank has trained it."""
     torch.manual_seed(RANK)
@@ -370,6 +414,8 @@ if (KIND, HOSTS) == ("horovod", 1):
     check_scripts_of_0_10_0()
     check_backbones_that_are_frozen_or_reset_after_wrapping()
     check_a_backbone_is_equal_as_soon_as_the_optimizer_is_wrapped()
+    check_a_backbone_that_rank_0_loads_or_all_reset()
+    check_the_optimizers_of_an_earlier_stage_do_not_count()
     check_a_table_whose_optimizer_is_created_after_wrapping()
     check_an_overflow_in_a_short_step()
 if (KIND, HOSTS) == ("accelerate", 1):
