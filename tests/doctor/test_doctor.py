@@ -426,18 +426,19 @@ def test_a_check_in_which_learners_hang_ends_in_words(mpirun, work: str, words: 
 @pytest.mark.mpi
 @pytest.mark.alone
 @pytest.mark.skipif(why_not() is not None, reason=why_not() or "")
-def test_two_hosts_and_the_flags_given_for_them(loaded_python) -> None:
+def test_two_hosts_and_the_flags_given_for_them(loaded_python, soak) -> None:
     """Runs the doctor over a real network with a plain command, then with the command that it recommends."""
     if "Open MPI) 4" in mpi_library():
         pytest.skip(f"{mpi_library()} cannot make a window over TCP (said in words: test_known_bad_libraries)")
-    where = ["-hosts", "host1:2,host2:2"] if is_mpich() else ["-H", "host1:2,host2:2"]
-    words = ["mpirun", "-np", "4", *where, "python", *DOCTOR, "--seconds", "1"]
+    ranks, hosts = (4, "host1:2,host2:2") if soak else (2, "host1:1,host2:1")
+    where = ["-hosts" if is_mpich() else "-H", hosts]
+    words = ["mpirun", "-np", str(ranks), *where, "python", *DOCTOR, "--seconds", "1"]
     for _ in range(2):
         words[words.index("python")] = loaded_python
         done = run_on_host1(words, timeout=HUNG, env={"PYTHONPATH": str(REPOSITORY)}, cwd=REPOSITORY)
         found = printed_findings(done.stdout)
         assert done.returncode == 0, done.stdout + done.stderr
-        assert found["ranks"][1] == "4 on 2 hosts (host1:2,host2:2)"
+        assert found["ranks"][1] == f"{ranks} on 2 hosts ({hosts})"
         assert found["exchange"][0] == found["window"][0] == found["AD-PSGD window"][0] == "ok"
         assert "one-sided MPI" in found["exchange"][1] and found["other transport"][0] == "ok"
         assert found["network"][0] == "ok" and found["network"][1].startswith("TCP on eth0")

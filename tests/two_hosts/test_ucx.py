@@ -72,7 +72,7 @@ def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, net
 @jobs("ob1", ONE_NETWORK)
 def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks, soak):
     run([loaded_python, str(REPOSITORY / "benchmarks/cv/mnist.py")], HUNG, 0)  # the hosts cannot download it
-    length = () if soak else ("--max-steps", 300, "--batch-size", 400)
+    length = () if soak else ("--max-steps", 120, "--batch-size", 400)
     program = (loaded_python, TRAIN, "--algo", "dpsgd", *length, "--output", tmp_path)
     output = under_ucx(pml, networks, *program, each=2 if soak else 1)
     assert f"through Open MPI's osc ucx and pml {pml}" in output or networks == TWO_NETWORKS  # which may be messages
