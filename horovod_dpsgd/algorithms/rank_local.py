@@ -32,6 +32,7 @@ class _Unclaimed:
     is_kept: bool = False
     stays_kept: bool = False  # ranks have trained it, so it does not matter whether their optimizers still exist
     was_overwritten: bool = False  # on some rank, by the constructor's broadcast
+    broadcast_checksum: int | None = None  # of the value that this broadcast gave it, until training begins
 
     def __post_init__(self) -> None:
         self.follow(self.parameter)
@@ -64,7 +65,7 @@ def register(optimizer: torch.optim.Optimizer, model: nn.Module, left_alone: Ite
         _unclaimed(each)  # now, for the same reason
 
     _find_kept(model, ranks)
-    _note_overwritten(model, ranks)
+    _note_broadcast(model, ranks)
 
 
 def begin_training(model: nn.Module, ranks: Learners) -> list[str]:
@@ -72,12 +73,17 @@ def begin_training(model: nn.Module, ranks: Learners) -> list[str]:
     if model not in _of_model:
         return []
     _find_kept(model, ranks)
-    overwritten = []
-    for name, each in _unclaimed(model).items():
+    found = _unclaimed(model)
+    late = [name for name, each in found.items() if each.is_kept and each.broadcast_checksum is not None]
+    overwritten = [name for name in late if found[name].was_overwritten]
+    changed = {name for name in late if checksum([found[name].parameter]) != found[name].broadcast_checksum}
+    changed_by_others = set().union(*ranks.gather(changed)[1:])
+    for name, each in found.items():
         each.stays_kept = each.is_kept
-        if each.is_kept and each.was_overwritten:
-            overwritten.append(name)
+        if name in late and name not in changed_by_others:  # a checkpoint that rank 0 has loaded is meant for all
+            each.is_kept = False
         each.was_overwritten = False
+        each.broadcast_checksum = None
     return overwritten
 
 
@@ -131,20 +137,25 @@ def _unclaimed(model: nn.Module) -> dict[str, _Unclaimed]:
 def _find_kept(model: nn.Module, ranks: Learners) -> None:
     """Agree on which unclaimed parameters are kept. Collective."""
     found = _unclaimed(model)
-    own = _trained_by_local_optimizers() | ddp.ignored(model) if found else set()
+    ids = unclaimed(model)
+    own = ddp.ignored(model)
+    if ids and ids & _trained_by_local_optimizers():
+        gc.collect()  # which is slow, but the script may have dropped these optimizers
+        own = own | _trained_by_local_optimizers()
     shared = {(name, each.parameter.shape) for name, each in found.items() if id(each.parameter) not in own}
     common = set.intersection(*ranks.gather(shared))
     for name, each in found.items():
         each.is_kept = each.stays_kept or (name, each.parameter.shape) not in common
 
 
-def _note_overwritten(model: nn.Module, ranks: Learners) -> None:
-    """Mark the unclaimed parameters that the coming broadcast will change on some rank. Collective."""
+def _note_broadcast(model: nn.Module, ranks: Learners) -> None:
+    """Note what the constructor's broadcast is about to do to the unclaimed parameters. Collective."""
     found = _unclaimed(model)
     names = [name for name, each in found.items() if not (each.is_kept or is_wrapper(each.parameter))]
     checksums = ranks.gather({name: checksum([found[name].parameter]) for name in names})
     for name in names:
         found[name].was_overwritten |= len({of_rank[name] for of_rank in checksums}) > 1
+        found[name].broadcast_checksum = checksums[0][name]
 
 
 def _names(model: nn.Module, ids: set[int]) -> set[str]:
@@ -160,7 +171,6 @@ def _trained_by_local_optimizers() -> set[int]:
 
     An optimizer that shares parameters with a wrapped one does not count: it is for another stage of the training.
     """
-    gc.collect()  # nor does one that the script has dropped
     wrapped = _held_by_wrapped_optimizers()
     ids: set[int] = set()
     for each in instances_of(torch.optim.Optimizer):  # nothing leads from a parameter to its optimizer

@@ -251,6 +251,20 @@ def check_a_table_whose_optimizer_is_created_after_wrapping():
         del local
 
 
+def check_a_load_after_both_optimizers_are_created():
+    """What rank 0 alone has loaded is for all ranks. What each has loaded is its own."""
+    for all_load in (False, True):
+        torch.manual_seed(0)
+        model = Centered().layers
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, **OPTIONS)
+        _local = adamw(model[0])
+        if all_load or RANK == 0:
+            nn.init.constant_(model[0].bias, 1 + RANK)
+        optimizer.step()
+        assert model[0].bias.unique().item() == (1 + RANK if all_load else 1)
+        optimizer.close()
+
+
 def check_an_overflow_in_a_short_step():
     whole = 2, 1
     overflowing = 1, torch.inf if RANK else 1
@@ -417,6 +431,7 @@ if (KIND, HOSTS) == ("horovod", 1):
     check_a_backbone_that_rank_0_loads_or_all_reset()
     check_the_optimizers_of_an_earlier_stage_do_not_count()
     check_a_table_whose_optimizer_is_created_after_wrapping()
+    check_a_load_after_both_optimizers_are_created()
     check_an_overflow_in_a_short_step()
 if (KIND, HOSTS) == ("accelerate", 1):
     check_an_expanded_buffer_and_a_probe_after_a_plain_backward()
