@@ -44,7 +44,7 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
                 until_done.enter_context(other.skips.passes.paused())
                 until_done.enter_context(other.replica.no_sync())
             exchanged = {id(p) for other in together for p in other.algorithm.exchanged()}  # some may be frozen now
-            local = rank_local.find(model, learners, has_trained=any(other.usage.steps for other in together))
+            local = rank_local.find(model, learners)
             trained = [p for p in model.parameters() if p.requires_grad or id(p) in exchanged or id(p) in local]
             moving = moving_averages(model, modules, trained, learners.fixed_group)
             until_done.enter_context(averaging.restored(p for p in trained if id(p) in local))

@@ -184,8 +184,9 @@ class DecentralizedOptimizer(Wrapper):
             kind = _choose_algorithm(job, asynchronous)
             members = choice.choose_members(job, job.fixed_group.size if is_elastic else ranks_per_learner)
             replica = _make_replica(optimizer, model, job, kind, members, is_sharded, mesh)
-            if horovod_compat.is_in_use() or backward_passes_per_step > 1:
-                replica.set_passes_per_step(backward_passes_per_step)
+            passes = backward_passes_per_step or 1
+            if horovod_compat.is_in_use() or passes > 1:
+                replica.set_passes_per_step(passes)
             if not (is_elastic or is_sharded):
                 rank_local.register(optimizer, replica.model, _left_alone(model), job)
             lifetime.before_new_optimizer(job, replica.model)

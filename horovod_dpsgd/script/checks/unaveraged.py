@@ -34,24 +34,37 @@ class UnaveragedCheck:
         ids = {id(p) for p in model.parameters()}
         copied = {p.shape for p in held.values() if id(p) not in ids}  # by an optimizer of copies (Apex's O2)
         known = held.keys() | ddp.ignored(model)
-        names = [
-            name
+        unheld = {
+            name: p
             for name, p in model.named_parameters()
             if p.grad is not None and id(p) not in known and not (is_narrow(p) and p.shape in copied)
-        ]
-        local = rank_local.with_gradients(model)
-        if names and local:
+        }
+        local = rank_local.of_rank(model)
+        own = [name for name, p in unheld.items() if id(p) in local]
+        shared = [name for name in unheld if name not in own]
+        if own:
             log.warning(
                 "no DecentralizedOptimizer holds %s: each rank keeps its own, which are not averaged. "
                 "If all ranks should share them, wrap their optimizer too, or freeze them",
-                listed(names),
+                listed(own),
             )
-        elif names:
+        if shared:
             log.warning(
                 "no DecentralizedOptimizer holds %s: learners do not exchange these parameters, so they can drift "
-                "apart. But the ranks of one learner share them, and averaged() gives their mean. To let each rank "
+                "apart. But the ranks of one learner may share them, and averaged() gives their mean. To let each rank "
                 "keep its own, leave them out of the model that you pass",
-                listed(names),
+                listed(shared),
+            )
+        self._find_late_optimizers()
+
+    def _find_late_optimizers(self) -> None:
+        model = self._algorithm.model
+        late = rank_local.with_late_optimizer(model)
+        if late and self._algorithm.learners.rank == 0:
+            log.warning(
+                "DecentralizedOptimizer() gave all ranks rank 0's %s, because no optimizer held these parameters yet. "
+                "To keep each rank's own values, create their optimizer before you wrap the other one",
+                listed([name for name, p in model.named_parameters() if id(p) in late]),
             )
 
     def compare_buffers(self) -> None:

@@ -27,7 +27,7 @@ from horovod_dpsgd.pytorch.tensors import is_wrapper
 from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.state.frozen_weights import SavedWeights, fingerprint_functions
 from horovod_dpsgd.script.state.progress import Progress
-from horovod_dpsgd.script.warnings import listed, log
+from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.upgrade import DECENTRALIZED
 
 # The checksums of tensors when the optimizer of their model was closed. PyTorch's count of writes to a tensor misses
@@ -51,7 +51,8 @@ def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = Fal
     Args:
         is_coded: See `averaging.average_`.
     """
-    tensors = learnt(model)
+    own = rank_local.kept(model)
+    tensors = [t for t in learnt(model) if id(t) not in own]
     closed = {key: value for module in model.modules() for key, value in _closed.pop(module, {}).items()}
     unchanged = learners.gather([id(t) in closed and closed[id(t)] == checksum([t]) for t in tensors])
     if len(set(map(len, unchanged))) > 1:
@@ -67,8 +68,7 @@ def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = Fal
 
 def note_closed(model: nn.Module) -> None:
     """Remember that the optimizer of this model was closed, for `start_from_mean`."""
-    local = rank_local.with_gradients(model)
-    checksums = {id(t): checksum([t]) for t in learnt(model) if id(t) not in local}
+    checksums = {id(t): checksum([t]) for t in learnt(model)}
     for module in model.modules():
         own = map(id, (*module.parameters(recurse=False), *module.buffers(recurse=False)))
         _closed[module] = {key: checksums[key] for key in own if key in checksums}
@@ -191,7 +191,6 @@ class StateSync:
         Returns whether this learner has kept its weights: if not, gradients that it took before are of other weights.
         """
         algorithm = self.algorithm
-        _find_local_optimizers(algorithm)
         weights = checksum(algorithm.named_weights().values())
         progress = self.progress.state_dict() | self.positions.state_dict()
         if isinstance(algorithm, Decentralized):
@@ -234,17 +233,6 @@ class StateSync:
         if shares_state or not first.weights_may_differ:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
         return has_kept
-
-
-def _find_local_optimizers(algorithm: Adaptable) -> None:
-    """Exempt the parameters of plain optimizers from broadcasts, and warn if that comes too late. Collective."""
-    overwritten = rank_local.begin_training(algorithm.model, algorithm.learners)
-    if overwritten and algorithm.learners.rank == 0:
-        log.warning(
-            "DecentralizedOptimizer() gave all ranks rank 0's %s, because no optimizer held these parameters yet. "
-            "To keep each rank's own values, create their optimizer before you wrap the other one",
-            listed(overwritten),
-        )
 
 
 def _fingerprint(state: dict[str, Any], of: Callable[[Tensor], int] = fingerprint) -> int:

@@ -236,33 +236,99 @@ def check_the_optimizers_of_an_earlier_stage_do_not_count():
     optimizer.close()
 
 
-def check_a_table_whose_optimizer_is_created_after_wrapping():
-    """It starts from rank 0's, with a warning. A second stage leaves it as each rank has trained it."""
+def distinct(tensor):
+    return len(set(hvd.allgather_object(tensor.sum().item())))
+
+
+def check_tables_whose_optimizer_is_created_after_wrapping_or_never():
+    """They start from rank 0's. A target network has gradients too, and a codebook has none, but these are averaged."""
     torch.manual_seed(RANK)
-    model = nn.ModuleDict(dict(dense=Centered().layers, late=nn.Embedding(4, 8)))
-    for distinct_tables in (1, 2):
-        optimizer = dpsgd.DecentralizedOptimizer(adamw(model.dense), model, **OPTIONS)
-        local = adamw(model.late)
-        assert len(set(hvd.allgather_object(model.late.weight.sum().item()))) == distinct_tables
-        model.dense(batches(0) + model.late.weight).square().sum().backward()
-        optimizer.step()
-        local.step()
-        optimizer.close()
-        del local
+    dense = nn.Linear(8, 8)
+    tables = {name: nn.Embedding(4, 8) for name in ("late", "by_hand", "codebook")}
+    model = nn.ModuleDict(tables | dict(dense=dense, target=copy.deepcopy(dense)))
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(dense), model, **OPTIONS)
+    local = adamw(model.late)
+    check_learner_agrees(model)
+    rows = batches(0) + model.late.weight + model.by_hand.weight
+    (dense(rows) + model.target(rows)).square().sum().backward()
+    optimizer.step()
+    local.step()
+    model.by_hand.weight.data -= 0.01 * model.by_hand.weight.grad
+    model.target.weight.data += 0.01 * RANK
+    model.codebook.weight.data += RANK
+    with optimizer.averaged():
+        assert [name for name, part in model.items() if distinct(part.weight) > 1] == ["late", "by_hand"]
+    optimizer.close()
+
+
+def check_tables_before_the_first_step():
+    """A resumed script may evaluate first."""
+    model = nn.ModuleDict(dict(dense=nn.Linear(8, 8), late=nn.Embedding(4, 8), codebook=nn.Embedding(4, 8)))
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model.dense), model, **OPTIONS)
+    _local = adamw(model.late)
+    for table in (model.late, model.codebook):
+        nn.init.constant_(table.weight, RANK)
+    optimizer.load_state_dict(copy.deepcopy(optimizer.state_dict()))
+    with optimizer.averaged():
+        assert (model.late.weight.unique().item(), model.codebook.weight.unique().item()) == (RANK, 0.5)
+    optimizer.close()
+
+
+def check_a_table_in_later_stages():
+    """Each rank keeps it if it is frozen. If the wrapped optimizer takes it over, it starts from the mean."""
+    model = nn.ModuleDict(dict(dense=nn.Linear(8, 8), own=nn.Embedding(4, 8)))
+    nn.init.constant_(model.own.weight, RANK)
+    local = adamw(model.own)
+    dpsgd.DecentralizedOptimizer(adamw(model.dense), model, **OPTIONS).close()
+    del local
+    for trained, expected in (model.dense, RANK), (model, 0.5):
+        model.own.requires_grad_(trained is model)
+        dpsgd.DecentralizedOptimizer(adamw(trained), model, **OPTIONS).close()
+        assert model.own.weight.unique().item() == expected
 
 
 def check_a_load_after_both_optimizers_are_created():
-    """What rank 0 alone has loaded is for all ranks. What each has loaded is its own."""
-    for all_load in (False, True):
-        torch.manual_seed(0)
+    """What rank 0 alone has loaded is for all ranks, whichever optimizer steps first."""
+    for order in (1, -1):
         model = Centered().layers
         optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, **OPTIONS)
-        _local = adamw(model[0])
-        if all_load or RANK == 0:
-            nn.init.constant_(model[0].bias, 1 + RANK)
-        optimizer.step()
-        assert model[0].bias.unique().item() == (1 + RANK if all_load else 1)
+        local = torch.optim.SGD(model[0].parameters(), 1)
+        if RANK == 0:
+            nn.init.constant_(model[0].bias, 5)
+        model[0].bias.sum().backward()
+        for each in (optimizer, local)[::order]:
+            each.step()
+        assert model[0].bias.unique().item() in (4, 5)  # a rank whose weights were replaced drops its gradients
         optimizer.close()
+
+
+def check_master_weights_that_the_script_copies():
+    """The optimizer holds none of the model's parameters, and yet these are not each rank's own."""
+    for ranks_per_learner in (1, 2):
+        model = nn.Linear(8, 8, bias=False)
+        flat = nn.Parameter(model.weight.detach().flatten().clone())
+        plain = torch.optim.SGD([flat], 0.1)
+        optimizer = dpsgd.DecentralizedOptimizer(plain, model, ranks_per_learner=ranks_per_learner)
+        model(batches(0)).square().sum().backward()
+        optimizer.synchronize()
+        assert distinct(model.weight.grad) == 2 // ranks_per_learner
+        flat.grad = model.weight.grad.flatten()
+        optimizer.step()
+        model.weight.data.copy_(flat.view(8, 8))
+        with optimizer.averaged():
+            assert distinct(model.weight) == 1
+        optimizer.close()
+
+
+def check_a_probe_that_only_rank_0_has():
+    model = nn.ModuleDict(dict(dense=nn.Linear(8, 8)))
+    model._ddp_params_and_buffers_to_ignore = ["probe.weight"]
+    if RANK == 0:
+        model.probe = nn.Linear(8, 1, bias=False)
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model.dense), model, backward_passes_per_step=None, **OPTIONS)
+    with optimizer.averaged():
+        check_learner_agrees(model.dense)
+    optimizer.close()
 
 
 def check_an_overflow_in_a_short_step():
@@ -430,7 +496,11 @@ if (KIND, HOSTS) == ("horovod", 1):
     check_a_backbone_is_equal_as_soon_as_the_optimizer_is_wrapped()
     check_a_backbone_that_rank_0_loads_or_all_reset()
     check_the_optimizers_of_an_earlier_stage_do_not_count()
-    check_a_table_whose_optimizer_is_created_after_wrapping()
+    check_tables_whose_optimizer_is_created_after_wrapping_or_never()
+    check_tables_before_the_first_step()
+    check_a_table_in_later_stages()
+    check_master_weights_that_the_script_copies()
+    check_a_probe_that_only_rank_0_has()
     check_a_load_after_both_optimizers_are_created()
     check_an_overflow_in_a_short_step()
 if (KIND, HOSTS) == ("accelerate", 1):
