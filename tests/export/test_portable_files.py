@@ -85,6 +85,28 @@ def test_the_files_of_another_tokenizer_are_not_exported(base, learners, tmp_pat
     assert "is not found" in capsys.readouterr().err
 
 
+def test_a_marker_that_the_run_has_made_of_a_known_token_stays_whole(base, learners, tmp_path):
+    save_language_model(base, "gpt2", vocab_size=40)
+    vocabulary = {token: index for index, token in enumerate([*"abcdefghĠĊ", "<|endoftext|>", "abc"])}
+    tokenizer = transformers.GPT2Tokenizer(vocab=vocabulary, merges=[])
+    tokenizer.save_pretrained(base)
+    task = chat_task(base)
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    tokenizer.add_special_tokens({"additional_special_tokens": ["abc"]})
+    tokenizer.save_pretrained(run / "export")
+    assert transformers.AutoTokenizer.from_pretrained(exported(run, tmp_path / "model")).tokenize("abc") == ["abc"]
+
+
+def test_an_earlier_exports_special_tokens_go_and_the_users_template_stays(base, tmp_path, capsys):
+    (base / "chat_template.jinja").unlink(missing_ok=True)
+    model = shutil.copytree(base, tmp_path / "model")
+    for name in ("special_tokens_map.json", "chat_template.jinja"):
+        (model / name).write_text("{}")
+    portable_files.rewrite(base, model, {}, None)
+    assert not (model / "special_tokens_map.json").exists() and (model / "chat_template.jinja").read_text() == "{}"
+    assert "chat_template.jinja is no part of this export" in capsys.readouterr().err
+
+
 def test_neither_the_base_is_replaced_nor_old_weights_are_served(base, learners, tmp_path):
     task = chat_task(base)
     run = train(task.recipe, task, learners, tmp_path / "run")

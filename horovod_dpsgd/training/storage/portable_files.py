@@ -19,6 +19,7 @@ from horovod_dpsgd.training.storage.model_folder import MODEL_CONFIG, copy_file
 Keys = dict[str, Any]
 
 TOKENIZER_CONFIG = "tokenizer_config.json"
+CHAT_TEMPLATE = "chat_template.jinja"
 PROCESSOR_CONFIG = "processor_config.json"
 PREPROCESSOR_CONFIG = "preprocessor_config.json"
 # Some readers prefer these to model.safetensors
@@ -30,7 +31,7 @@ PREFERRED_WEIGHTS = (
 )
 OTHER_WEIGHTS = ("*.safetensors", "*.gguf", "*.onnx", "tf_model.h5", "flax_model.msgpack")
 # These override tokenizer.json and its configuration
-OPTIONAL = ("tokenizer.model", "special_tokens_map.json", "added_tokens.json", "chat_template.jinja", "tekken.json")
+OPTIONAL = ("tokenizer.model", "special_tokens_map.json", "added_tokens.json", CHAT_TEMPLATE, "tekken.json")
 INCIDENTAL = ("dtype", "torch_dtype", "transformers_version", "_name_or_path")  # keys of a configuration
 
 
@@ -168,14 +169,12 @@ def _processor_settings(folder: Path) -> Keys:
 def _rewrite_tokenizer(files: Path, target: Path, base: Part | None) -> None:
     own = _read(files / TOKENIZER_CONFIG)
     write_json(target / TOKENIZER_CONFIG, transformers_layout.with_older_tokenizer_keys(own))
+    original = _same_tokenizer(files, base) if base else None
+    copied = base.files() if base and original is not None else []
+    if "Whisper" not in own.get("tokenizer_class", ""):
+        _check_leftovers(files, target, copied)
     if not base:
         return
-    original = _same_tokenizer(files, base)
-    copied = base.files() if original is not None else []
-    for name in OPTIONAL:
-        is_own = (files / name).exists() or Path(name) in copied or "Whisper" in own.get("tokenizer_class", "")
-        if not is_own:  # an earlier export has left it
-            own_files.set_aside(target / name)
     for file in copied:
         if not (file.suffix == ".jinja" and (files / file).exists()):  # the run may have changed its template
             copy_file(base.folder / file, target / file)
@@ -189,6 +188,17 @@ def _rewrite_tokenizer(files: Path, target: Path, base: Part | None) -> None:
         write_json(target / TOKENIZER_CONFIG, _read(target / TOKENIZER_CONFIG) | changes)
         if any(key.endswith("_token") for key in changes):  # this file would undo that
             (target / "special_tokens_map.json").unlink(missing_ok=True)
+
+
+def _check_leftovers(files: Path, target: Path, copied: list[Path]) -> None:
+    """Set aside the files of an earlier export's tokenizer. A chat template stays, since users add their own."""
+    for name in OPTIONAL:
+        if (files / name).exists() or Path(name) in copied:
+            continue
+        if name != CHAT_TEMPLATE:
+            own_files.set_aside(target / name)
+        elif (target / name).exists():
+            say(f"warning: {target / name} is no part of this export: delete it if it belongs to another model")
 
 
 def _model_type(folder: Path) -> str | None:
@@ -211,7 +221,10 @@ def _same_tokenizer(files: Path, base: Part) -> Any:
     for tokenizer in both:
         tokenizer.no_padding()
         tokenizer.no_truncation()
-    before, after = ((each.get_vocab(), each.encode(transformers_layout.SAMPLE_TEXT).ids) for each in both)
+    # A marker such as BERT's [unused0] is in the vocabulary anyway, but is split unless it has been added
+    added = [token.content for each in both for token in each.get_added_tokens_decoder().values()]
+    text = " ".join([transformers_layout.SAMPLE_TEXT, *added])
+    before, after = ((each.get_vocab(), each.encode(text).ids) for each in both)
     return original if before == after else None
 
 
