@@ -12,7 +12,7 @@ from horovod_dpsgd.algorithms import ALGORITHMS, taking
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.system.processes import environment_local_rank, is_elastic
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.topology import Hierarchical, Matching
+from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
 from horovod_dpsgd.training.config import recipe_file, topology_choice
 from horovod_dpsgd.training.config.arguments import parser
 from horovod_dpsgd.training.config.recipe import Recipe, check_resumable
@@ -91,6 +91,8 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
     if is_set or is_edited:
         topology_choice.pin_compression(recipe)
         stored.compression = recipe.compression
+    if overrides.get("topology", AUTO) != AUTO:  # as in a new run, this leaves nothing to choose on other hosts
+        recipe.auto_topology = False
     if not of_job:  # else joining compares them
         check_resumable(stored, recipe)
     return recipe

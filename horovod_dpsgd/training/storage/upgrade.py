@@ -49,7 +49,7 @@ def recipe(keys: Keys, path: Path, is_stored: bool = False) -> Keys:
         is_stored: Whether it is known that a run has written it.
     """
     if "format" not in keys and not (is_stored or (path.name == "config.yaml" and keys.keys() >= ALWAYS_STORED)):
-        return keys
+        return keys if "auto_choice" in keys else _recipe_to_19(path, keys)  # it may be copied from a run's
     unnumbered = max((number for key, number in FORMAT_BY_NEW_KEY.items() if key in keys), default=1)
     if (path.parent / "export/class-checksums.json").exists() and not any(path.parent.glob("export/preprocessing.*")):
         unnumbered = min(unnumbered, 10)  # a resume in format 12 has rewritten the recipe, but not these files

@@ -195,6 +195,21 @@ def test_only_other_hosts_make_a_run_choose_again_until_the_user_pins_its_compre
     assert run_on("ccdd", tmp_path, again, 7) == ("matching", 256, 2)
 
 
+@pytest.mark.parametrize("again", ["", "--recipe fine-tune-resnet"])
+def test_a_resume_that_names_its_topology_chooses_nothing(tmp_path, again):
+    assert run_on("aaaa", tmp_path, "--recipe fine-tune-resnet", 7) == PAIRS
+    assert run_on("aabb", tmp_path, f"{again} --topology matching", 7) == PAIRS
+    assert run_on("ccdd", tmp_path, again, 7) == PAIRS
+
+
+@pytest.mark.parametrize("options", ["", SGD])
+def test_a_copy_of_a_recipe_of_format_18_chooses_again_without_its_number(tmp_path, options):
+    keys = in_format_18(started(f"--recipe fine-tune-resnet {options}").model_dump(mode="json"))
+    del keys["format"]
+    (tmp_path / "mine.yaml").write_text(yaml.dump(keys))
+    assert choice(started(f"--recipe {tmp_path}/mine.yaml", (0, 0))) == PAIRS
+
+
 @pytest.mark.parametrize("options", ["", SGD, "--topology ring"])
 def test_any_resume_takes_a_compression_and_later_ones_keep_it(tmp_path, options):
     command = f"--recipe fine-tune-resnet {options}"
