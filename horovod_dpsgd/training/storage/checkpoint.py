@@ -286,16 +286,16 @@ def load_mean(manifest: Manifest, learners: Learners, on_each_host: bool = False
     0's. The random state is left out. Raises DataError, on all learners, if `read` does on one.
 
     Args:
-        on_each_host: Whether each host reads the file of each learner's first rank, so that nothing is sent between
-            hosts. Otherwise every rank reads a part of the files, and all add their parts up in float64.
+        on_each_host: Whether each host reads all files, so that nothing is sent between hosts. Otherwise the job's
+            ranks divide the files. Either way they add their parts up in float64.
     """
     readers = learners.without_timeout()
     group = readers
     ranks: Iterable[int] = range(learners.rank, manifest.learners, learners.size)
     if on_each_host:
         group = readers.on_node()
-        members = manifest.members or [[rank] for rank in range(manifest.learners)]
-        ranks = [first for first, *_ in members] if group.rank == 0 else []  # one reader, so that all hosts round alike
+        parts = min(Counter(learners.node_of).values())  # equally many on all hosts, so that they round alike
+        ranks = range(group.rank, manifest.learners, parts) if group.rank < parts else []
     states = ({key: part for key, part in read(manifest, rank).items() if key != "random"} for rank in ranks)
     means, counts = readers.all_or_none(partial(_means, states), "reading a checkpoint")
     return _nested(_mean_of_means(means, counts, group))

@@ -4,6 +4,7 @@ usage: mean_in_parts.py CHECKPOINT
 """
 
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -20,5 +21,9 @@ torch.testing.assert_close(mean["algorithm"]["model"], expected)
 first = learners.broadcast(mean)
 assert str(first) == str(mean)
 assert all(torch.equal(first["algorithm"]["model"][name], value) for name, value in mean["algorithm"]["model"].items())
+# The ranks of a learner may have saved different buffers
+of_one_learner = replace(manifest, members=[list(range(manifest.learners))])
+on_each_host = checkpoint.load_mean(of_one_learner, learners, on_each_host=True)
+torch.testing.assert_close(on_each_host["algorithm"]["model"], expected)
 if learners.rank == 0:
     print("the same mean")
