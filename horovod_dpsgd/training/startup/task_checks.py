@@ -10,10 +10,11 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.task import Task
 
 MAX_LISTED = 3  # classes in a message
+BUILT_IN_PACKAGES = ("benchmarks.cv.", "benchmarks.asr.", "benchmarks.nlp.")  # a user's task may be beside these
 
 
 def is_built_in(task: Task) -> bool:
-    return type(task).__module__.startswith("benchmarks.")
+    return type(task).__module__.startswith(BUILT_IN_PACKAGES)
 
 
 def check_classes(trained: Sequence[str], task: Task) -> None:

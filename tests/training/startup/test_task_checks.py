@@ -11,7 +11,7 @@ from benchmarks.cv.image_task import ImageTask
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import batch_norm
-from horovod_dpsgd.training.startup.task_checks import check_classes
+from horovod_dpsgd.training.startup.task_checks import check_classes, is_built_in
 from horovod_dpsgd.training.storage import model_folder
 
 
@@ -62,3 +62,8 @@ def test_batch_norm_refuses_one_sample_only_where_it_is_one_value():
     model = task.make_model()
     batch_norm.check(model, task, recipe, 2)
     assert model.training and model.bn1.num_batches_tracked == 0
+
+
+def test_a_task_that_a_user_has_put_beside_the_benchmarks_is_not_built_in():
+    own = type("Own", (ImageTask,), {"__module__": "benchmarks.mine"})
+    assert [is_built_in(object.__new__(kind)) for kind in (ImageTask, own)] == [True, False]
