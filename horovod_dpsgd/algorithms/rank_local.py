@@ -111,7 +111,7 @@ def _unclaimed(model: nn.Module) -> dict[str, _Unclaimed]:
         return {}
     for name, p in model.named_parameters():
         is_replaced = name in found and p is not found[name].parameter  # as by load_state_dict(assign=True)
-        if is_replaced and p.requires_grad:
+        if is_replaced and p.requires_grad and p.is_leaf:  # meta-learning puts computed weights there for a while
             found[name].hook.remove()
             found[name].follow(p)
     wrapped = _wrapped()

@@ -320,6 +320,18 @@ def check_master_weights_that_the_script_copies():
         optimizer.close()
 
 
+def check_fast_weights_in_the_place_of_a_backbones():
+    model = Centered().layers
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model[2]), model, **OPTIONS)
+    weight = model[0].weight
+    model[0]._parameters["weight"] = 0.9 * weight
+    model(batches(0)).sum().backward()
+    model[0].weight = weight
+    optimizer.step()
+    check_learner_agrees(model)
+    optimizer.close()
+
+
 def check_a_probe_that_only_rank_0_has():
     model = nn.ModuleDict(dict(dense=nn.Linear(8, 8)))
     model._ddp_params_and_buffers_to_ignore = ["probe.weight"]
@@ -500,6 +512,7 @@ if (KIND, HOSTS) == ("horovod", 1):
     check_tables_before_the_first_step()
     check_a_table_in_later_stages()
     check_master_weights_that_the_script_copies()
+    check_fast_weights_in_the_place_of_a_backbones()
     check_a_probe_that_only_rank_0_has()
     check_a_load_after_both_optimizers_are_created()
     check_an_overflow_in_a_short_step()
