@@ -67,6 +67,21 @@ def test_parts_of_an_mp3_with_the_lowest_bit_rate_equal_the_whole(tmp_path, rate
     assert not capfd.readouterr().err
 
 
+def test_parts_of_an_mp3_that_begin_after_a_pause_equal_the_whole(tmp_path):
+    """The frames of a pause are so small that the next sound has its data more than a row earlier."""
+    rate = 22_050
+    path = tmp_path / "a.mp3"
+    is_spoken = np.sin(2 * np.arange(12 * rate) / rate) > -0.3
+    sound = is_spoken[:, None] * np.random.default_rng(0).normal(0, 0.1, (12 * rate, 2))
+    soundfile.write(path, sound, rate, compression_level=0.7, bitrate_mode="VARIABLE")
+    with path.open("rb") as file:
+        (stream,) = mp3.streams(file)
+        (whole,) = mp3.decode(file, stream, 0, stream.samples, block=stream.samples)
+        for begin in stream.seek_table[:-1, 0].tolist():
+            (beginning,) = mp3.decode(file, stream, begin, 4_000, block=4_000)
+            np.testing.assert_array_equal(beginning, whole[begin : begin + 4_000])
+
+
 @pytest.mark.parametrize(("magic", "rate", "size", "noise_type"), [("AMR", 8_000, 12, 8), ("AMR-WB", 16_000, 17, 9)])
 def test_the_pauses_of_an_amr_recording_are_silence(tmp_path, magic, rate, size, noise_type):
     draw = np.random.default_rng(0)

@@ -32,6 +32,7 @@ MAX_STRAY = 1_023  # bytes between two frames, after which the decoder gives up
 ANY_FRAME = re.compile(rb"\xff[\xe2-\xe7\xea-\xef\xf2-\xf7\xfa-\xff][\0-\xef]")  # of any layer, as the decoder sees it
 MIN_FRAMES = 4  # in a row. Fewer may be other bytes that look like frames by chance
 STRIDE = 32  # frames in a row of the seek table. The decoder's rounding repeats after so many
+OVERLAP = 2  # earlier frames whose sound reaches into a frame
 MAX_MISSING = 0.5  # seconds by which the frames may fall short of the announced number
 
 
@@ -76,17 +77,16 @@ def decode(file: BinaryIO, stream: Stream, begin: int, count: int, block: int) -
     if count <= 0:
         return
     table = stream.seek_table
-    # The decoder gets the first row, which it reads on opening, and then the row before the wanted one, because
+    # The decoder gets the first row, which it reads on opening, and then a run-up to the wanted row, because
     # a frame may keep its data in earlier frames. All rows between these are cut out.
-    row = stream.row_at(begin) - 1
+    row, muted = _run_up(file, table, stream.row_at(begin))
     header = stream.header
     start = stream.start
     if row > 1:
         header += read_at(file, stream.start, int(table[0, 2]))
-        start = int(table[row, 1])
-        muted = _muted_frames(read_at(file, start, int(table[row, 2])))
-        header += muted
-        start += len(muted)
+        muted_bytes = b"".join(muted)
+        header += muted_bytes
+        start = int(table[row, 1]) + len(muted_bytes)
         begin -= int(table[row, 0] - table[1, 0])
     if stream.header:
         claimed_size = len(stream.header) + stream.stop - stream.start  # the decoder compares it with the Xing frame's
@@ -104,15 +104,28 @@ class _Sequential(soundfile.SoundFile):
         return False
 
 
-def _muted_frames(row: bytes) -> bytes:
-    """Return the first frames of a row, whose data may lie before it, without their sound.
+def _run_up(file: BinaryIO, table: np.ndarray, wanted: int) -> tuple[int, list[bytes]]:
+    """Return the row at which to begin decoding, and its `_muted_frames`.
+
+    It is usually the one before the wanted row. But the small frames of a pause may carry too little data for that.
+    """
+    for row in range(wanted - 1, 1, -1):
+        start = int(table[row, 1])
+        muted = _muted_frames(read_at(file, start, int(table[wanted, 1]) - start))
+        if len(muted) + OVERLAP <= (wanted - row) * STRIDE:
+            return row, muted
+    return 0, []
+
+
+def _muted_frames(rows: bytes) -> list[bytes]:
+    """Return the first frames of some rows, whose data may lie before these, without their sound.
 
     The decoder would print an error for each of them. They still carry the data of later frames.
     """
-    muted = b""
+    muted: list[bytes] = []
     carried = 0
+    content = rows
     while True:
-        content = row[len(muted) :]
         frame = _frame(content[:4])
         if not frame:
             return muted
@@ -124,7 +137,8 @@ def _muted_frames(row: bytes) -> bytes:
         if borrowed <= carried:
             return muted
         information = (borrowed << spare_bits).to_bytes(2, "big").ljust(data - side, b"\0")
-        muted += content[:side] + information + content[data : frame.size]
+        muted.append(content[:side] + information + content[data : frame.size])
+        content = content[frame.size :]
         carried += frame.size - data
 
 
