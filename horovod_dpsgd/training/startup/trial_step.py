@@ -1,6 +1,7 @@
 """Try a training step and an evaluation on one rank's GPU, without communication, to find out whether the run fits."""
 
 import gc
+import re
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from itertools import islice
@@ -21,6 +22,8 @@ from horovod_dpsgd.training.task import Task
 
 MARGIN = 0.1  # of the memory that a pass needs for a moment, for fragmentation and longer samples
 NCCL_BYTES = 500 * 10**6  # for a communicator, which a run of several ranks may create after the trial
+# Any printed tensor, and a convolution whose input is on the GPU but has another dtype
+NAMES_GPU_IN_PASSING = re.compile(r"device='cuda|input type \(\S*cuda\S* and weight type \(\S*cuda")
 
 
 def least_accumulate(
@@ -98,7 +101,7 @@ def _score_training_batch(model: nn.Module, task: Task, batch: Batch) -> None:
             task.score(model.eval(), part)
     except Exception as error:
         # Held-out batches may have other fields and sizes, so only a complaint about the device counts
-        message = str(error).lower().replace("device='cuda", "")  # which is how any tensor is printed
+        message = NAMES_GPU_IN_PASSING.sub("", str(error).lower())
         if "cuda" in message and not isinstance(error, torch.cuda.OutOfMemoryError):
             raise
 
