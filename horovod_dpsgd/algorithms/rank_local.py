@@ -10,7 +10,7 @@ on other trainable parameters being left alone. Such a parameter is *unclaimed* 
 """
 
 import gc
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import hooks
 from horovod_dpsgd.pytorch.optimizers import parameters_of
-from horovod_dpsgd.pytorch.tensors import is_wrapper
 from horovod_dpsgd.system.instances import instances_of
 
 
@@ -62,6 +61,10 @@ def register(optimizer: torch.optim.Optimizer, model: nn.Module, left_alone: Ite
         _unclaimed(each)  # now, for the same reason
     _choose_kept(model, ranks)
 
+    # Tensors beside the model may be the master weights of some layers, which the optimizer then trains after all
+    if not set(model.parameters()).issuperset(parameters_of(optimizer)):
+        _claim(_of_model[model], lambda each: not each.is_kept)
+
 
 def unclaimed(model: nn.Module) -> set[int]:
     """Return the ids of the unclaimed parameters."""
@@ -86,14 +89,19 @@ def with_late_optimizer(model: nn.Module) -> set[int]:
 def of_rank(model: nn.Module) -> set[int]:
     """Return the ids of the parameters that this rank knows to be rank-local.
 
-    A script may also update them by hand, which only their gradients show. But a target network may have gradients too,
-    and it is near the weights that it follows.
+    A script may also update them by hand, which only their gradients show. But the layers of a target network
+    may have gradients too, and these have the shapes of the weights that they follow.
     """
     local = kept(model) | with_late_optimizer(model)
-    trained = _wrapped().values()
-    for each in _unclaimed(model).values():
-        if each.has_had_gradient and not any(_is_near(each.parameter, other) for other in trained):
-            local.add(id(each.parameter))
+    candidates = with_gradients(model)
+    if not candidates:
+        return local
+    shapes = {p.shape for p in _wrapped().values()}
+    for module in model.modules():
+        layer = list(module.parameters(recurse=False))
+        may_be_a_copy = all(p.shape in shapes for p in layer)
+        if not may_be_a_copy:
+            local |= candidates & set(map(id, layer))
     return local
 
 
@@ -115,9 +123,13 @@ def _unclaimed(model: nn.Module) -> dict[str, _Unclaimed]:
             found[name].hook.remove()
             found[name].follow(p)
     wrapped = _wrapped()
-    for name in [name for name, each in found.items() if id(each.parameter) in wrapped]:
-        found.pop(name).hook.remove()
+    _claim(found, lambda each: id(each.parameter) in wrapped)
     return found
+
+
+def _claim(found: dict[str, _Unclaimed], is_claimed: Callable[[_Unclaimed], bool]) -> None:
+    for name in [name for name, each in found.items() if is_claimed(each)]:
+        found.pop(name).hook.remove()
 
 
 def _choose_kept(model: nn.Module, ranks: Learners) -> None:
@@ -156,10 +168,3 @@ def _with_plain_optimizer(ids: set[int]) -> set[int]:
         if wrapped.isdisjoint(map(id, held)):
             trained |= {id(p) for p in held if p.requires_grad}
     return ids & trained
-
-
-@torch.no_grad()
-def _is_near(p: Tensor, other: Tensor) -> bool:
-    if p.shape != other.shape or is_wrapper(p) or is_wrapper(other):
-        return False
-    return bool(p.dist(other.to(p)) <= other.to(p).norm())

@@ -30,10 +30,16 @@ from horovod_dpsgd.script.state.progress import Progress
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.upgrade import DECENTRALIZED
 
-# The checksums of tensors when the optimizer of their model was closed. PyTorch's count of writes to a tensor misses
-# those of fused optimizers and to p.data. They are kept by module and id: a weak reference to a tensor would make
-# torch.utils.swap_tensors fail
-_closed: WeakKeyDictionary[nn.Module, dict[int, int]] = WeakKeyDictionary()
+
+class _Closed(NamedTuple):
+    """A tensor when the optimizer of its model was closed. PyTorch's count of writes would miss those to p.data."""
+
+    checksum: int
+    was_kept: bool  # by each rank for itself
+
+
+# By module and id: a weak reference to a tensor would make torch.utils.swap_tensors fail
+_closed: WeakKeyDictionary[nn.Module, dict[int, _Closed]] = WeakKeyDictionary()
 
 
 def learnt(model: nn.Module) -> list[Tensor]:
@@ -51,10 +57,10 @@ def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = Fal
     Args:
         is_coded: See `averaging.average_`.
     """
-    own = rank_local.kept(model)
-    tensors = [t for t in learnt(model) if id(t) not in own]
     closed = {key: value for module in model.modules() for key, value in _closed.pop(module, {}).items()}
-    unchanged = learners.gather([id(t) in closed and closed[id(t)] == checksum([t]) for t in tensors])
+    own = rank_local.kept(model) & {key for key, each in closed.items() if each.was_kept}
+    tensors = [t for t in learnt(model) if id(t) not in own]
+    unchanged = learners.gather([id(t) in closed and closed[id(t)].checksum == checksum([t]) for t in tensors])
     if len(set(map(len, unchanged))) > 1:
         return False  # their models differ, which is an error later
     kept = [t for t, everywhere in zip(tensors, map(all, zip(*unchanged, strict=True)), strict=True) if everywhere]
@@ -68,10 +74,11 @@ def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = Fal
 
 def note_closed(model: nn.Module) -> None:
     """Remember that the optimizer of this model was closed, for `start_from_mean`."""
-    checksums = {id(t): checksum([t]) for t in learnt(model)}
+    kept = rank_local.kept(model)
+    closed = {id(t): _Closed(checksum([t]), was_kept=id(t) in kept) for t in learnt(model)}
     for module in model.modules():
         own = map(id, (*module.parameters(recurse=False), *module.buffers(recurse=False)))
-        _closed[module] = {key: checksums[key] for key in own if key in checksums}
+        _closed[module] = {key: closed[key] for key in own if key in closed}
 
 
 class Loaded(NamedTuple):

@@ -11,6 +11,7 @@ import os
 import sys
 from contextlib import nullcontext
 from functools import partial
+from itertools import product
 from pathlib import Path
 from unittest import mock
 
@@ -245,7 +246,7 @@ def check_tables_whose_optimizer_is_created_after_wrapping_or_never():
     torch.manual_seed(RANK)
     dense = nn.Linear(8, 8)
     tables = {name: nn.Embedding(4, 8) for name in ("late", "by_hand", "codebook")}
-    model = nn.ModuleDict(tables | dict(dense=dense, target=copy.deepcopy(dense)))
+    model = nn.ModuleDict(tables | dict(dense=dense, target=nn.Linear(8, 8)))
     optimizer = dpsgd.DecentralizedOptimizer(adamw(dense), model, **OPTIONS)
     local = adamw(model.late)
     check_learner_agrees(model)
@@ -287,6 +288,20 @@ def check_a_table_in_later_stages():
         assert model.own.weight.unique().item() == expected
 
 
+def check_a_trained_backbone_whose_optimizer_is_wrapped_second():
+    backbone = nn.Linear(8, 8)
+    first_stage = dpsgd.DecentralizedOptimizer(adamw(backbone), backbone, **OPTIONS)
+    nn.init.constant_(backbone.bias, RANK)
+    first_stage.close()
+    del first_stage
+    gc.collect()
+    model = nn.Sequential(nn.Linear(8, 8), backbone)
+    plain = list(map(adamw, model))
+    for optimizer in [dpsgd.DecentralizedOptimizer(each, model, **OPTIONS) for each in plain]:
+        optimizer.close()
+    assert backbone.bias.unique().item() == 0.5
+
+
 def check_a_load_after_both_optimizers_are_created():
     """What rank 0 alone has loaded is for all ranks, whichever optimizer steps first."""
     for order in (1, -1):
@@ -303,11 +318,11 @@ def check_a_load_after_both_optimizers_are_created():
 
 
 def check_master_weights_that_the_script_copies():
-    """The optimizer holds none of the model's parameters, and yet these are not each rank's own."""
-    for ranks_per_learner in (1, 2):
-        model = nn.Linear(8, 8, bias=False)
+    """The optimizer does not hold the model's weight, and yet that is not each rank's own."""
+    for ranks_per_learner, trains_bias in product((1, 2), (False, True)):
+        model = nn.Linear(8, 8, bias=trains_bias)
         flat = nn.Parameter(model.weight.detach().flatten().clone())
-        plain = torch.optim.SGD([flat], 0.1)
+        plain = torch.optim.SGD([flat, model.bias] if trains_bias else [flat], 0.1)
         optimizer = dpsgd.DecentralizedOptimizer(plain, model, ranks_per_learner=ranks_per_learner)
         model(batches(0)).square().sum().backward()
         optimizer.synchronize()
@@ -511,6 +526,7 @@ if (KIND, HOSTS) == ("horovod", 1):
     check_tables_whose_optimizer_is_created_after_wrapping_or_never()
     check_tables_before_the_first_step()
     check_a_table_in_later_stages()
+    check_a_trained_backbone_whose_optimizer_is_wrapped_second()
     check_master_weights_that_the_script_copies()
     check_fast_weights_in_the_place_of_a_backbones()
     check_a_probe_that_only_rank_0_has()
