@@ -91,8 +91,7 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
     if is_set or is_edited:
         topology_choice.pin_compression(recipe)
         stored.compression = recipe.compression
-    if overrides.get("topology", AUTO) != AUTO:  # as in a new run, this leaves nothing to choose on other hosts
-        recipe.auto_topology = False
+    recipe.is_topology_named = overrides.get("topology", AUTO) != AUTO
     if not of_job:  # else joining compares them
         check_resumable(stored, recipe)
     return recipe

@@ -71,6 +71,7 @@ class Recipe(BaseModel):
 
     _stored_run: Path | None = PrivateAttr(None)
     _is_model_inherited: bool = PrivateAttr(False)
+    _is_topology_named: bool = PrivateAttr(False)
     _record_of_job: DataRecord | None = PrivateAttr(None)
     _trained_before: TrainedSamples | None = PrivateAttr(None)
 
@@ -281,6 +282,15 @@ class Recipe(BaseModel):
     @is_model_inherited.setter
     def is_model_inherited(self, value: bool) -> None:
         self._is_model_inherited = value
+
+    @property
+    def is_topology_named(self) -> bool:
+        """Whether the command that resumes the run names a topology. The run then keeps its choice on other hosts."""
+        return self._is_topology_named
+
+    @is_topology_named.setter
+    def is_topology_named(self, value: bool) -> None:
+        self._is_topology_named = value
 
     @property
     def mixing(self) -> Mixing:

@@ -152,7 +152,7 @@ def reopen_on_other_hosts(recipe: Recipe, hosts: Placement, keeps_learners: bool
     Args:
         keeps_learners: Whether each rank resumes from its own state. If not, the learners may also grow.
     """
-    if not recipe.auto_topology:
+    if recipe.is_topology_named or not recipe.auto_topology:
         return
     if recipe.auto_hosts == _describe(hosts) or (recipe.auto_hosts is None and keeps_learners):
         return

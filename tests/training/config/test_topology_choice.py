@@ -199,7 +199,13 @@ def test_only_other_hosts_make_a_run_choose_again_until_the_user_pins_its_compre
 def test_a_resume_that_names_its_topology_chooses_nothing(tmp_path, again):
     assert run_on("aaaa", tmp_path, "--recipe fine-tune-resnet", 7) == PAIRS
     assert run_on("aabb", tmp_path, f"{again} --topology matching", 7) == PAIRS
-    assert run_on("ccdd", tmp_path, again, 7) == PAIRS
+    assert run_on("aabb", tmp_path, again, 7) == PAIRS
+
+
+def test_a_resume_that_names_its_topology_leaves_the_choice_open_for_new_runs(tmp_path):
+    assert run_on("aabb", tmp_path, "--recipe fine-tune-resnet", 16) == HOSTS
+    assert run_on("aaaabbbb", tmp_path, "--topology matching", 7, keeps_learners=False) == HOSTS
+    assert choice(started(f"--init-from {tmp_path}", (0,))) == PAIRS
 
 
 @pytest.mark.parametrize("options", ["", SGD])
