@@ -97,6 +97,35 @@ def test_a_marker_that_the_run_has_made_of_a_known_token_stays_whole(base, learn
     assert transformers.AutoTokenizer.from_pretrained(exported(run, tmp_path / "model")).tokenize("abc") == ["abc"]
 
 
+def with_separator(tokenizer):
+    from tokenizers.processors import TemplateProcessing
+
+    end = tokenizer.eos_token, tokenizer.eos_token_id
+    tokenizer.backend_tokenizer.post_processor = TemplateProcessing("$A", f"$A {end[0]} $B", [end])
+
+
+@pytest.mark.parametrize(
+    ("options", "change"),
+    [
+        ({}, with_separator),
+        ({}, lambda tokenizer: setattr(tokenizer, "chat_template", None)),
+        ({"model_input_names": ["input_ids"]}, None),
+    ],
+)
+def test_a_tokenizer_that_the_run_has_changed_is_not_the_bases(base, tmp_path, options, change):
+    files = shutil.copytree(base, tmp_path / "files")
+    part = base_files.Part("tokenizer", base, base)
+    transformers.AutoTokenizer.from_pretrained(base, chat_template="{{ messages }}").save_pretrained(base)
+    transformers.AutoTokenizer.from_pretrained(base).save_pretrained(files)
+    assert portable_files._same_tokenizer(files, part) is not None
+    tokenizer = transformers.AutoTokenizer.from_pretrained(base, **options)
+    if change:
+        change(tokenizer)
+    (files / "chat_template.jinja").unlink()
+    tokenizer.save_pretrained(files)
+    assert portable_files._same_tokenizer(files, part) is None
+
+
 def test_an_earlier_exports_special_tokens_go_and_the_users_template_stays(base, tmp_path, capsys):
     (base / "chat_template.jinja").unlink(missing_ok=True)
     model = shutil.copytree(base, tmp_path / "model")

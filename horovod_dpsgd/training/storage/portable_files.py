@@ -213,19 +213,33 @@ def _same_tokenizer(files: Path, base: Part) -> Any:
         from tokenizers import Tokenizer
         from transformers import AutoTokenizer
 
-        original = AutoTokenizer.from_pretrained(base.folder, trust_remote_code=False)
-        both = original.backend_tokenizer, Tokenizer.from_file(str(files / "tokenizer.json"))
+        original, own = (AutoTokenizer.from_pretrained(each, trust_remote_code=False) for each in (base.folder, files))
+        backends = original.backend_tokenizer, Tokenizer.from_file(str(files / "tokenizer.json"))
     except Exception as error:  # the libraries may be missing, and tokenizers raises plain Exception
         say(f"warning: the export lacks the files of the base's tokenizer, which cannot be read: {error!r}")
         return None
-    for tokenizer in both:
-        tokenizer.no_padding()
-        tokenizer.no_truncation()
     # A marker such as BERT's [unused0] is in the vocabulary anyway, but is split unless it has been added
-    added = [token.content for each in both for token in each.get_added_tokens_decoder().values()]
+    added = [token.content for each in backends for token in each.get_added_tokens_decoder().values()]
     text = " ".join([transformers_layout.SAMPLE_TEXT, *added])
-    before, after = ((each.get_vocab(), each.encode(text).ids) for each in both)
-    return original if before == after else None
+    before, after = (_behavior(each, text) for each in backends)
+    return original if before == after and _can_be_set(own, original) else None
+
+
+def _can_be_set(own: Any, original: Any) -> bool:
+    """Return whether the settings of two tokenizers differ only in what `_changed_settings` and a template carry."""
+    known_roles = {*original.special_tokens_map, *original.SPECIAL_TOKENS_ATTRIBUTES}
+    has_new_role = not known_roles.issuperset(own.special_tokens_map)
+    has_lost_template = original.chat_template and not own.chat_template
+    return own.model_input_names == original.model_input_names and not (has_new_role or has_lost_template)
+
+
+def _behavior(backend: Any, text: str) -> tuple[Any, ...]:
+    """Return a tokenizer's vocabulary, and what it makes of a text and of a pair."""
+    backend.no_padding()
+    backend.no_truncation()
+    ids = backend.encode(text).ids
+    pair = backend.encode(text, text)
+    return backend.get_vocab(), ids, pair.ids, pair.type_ids, backend.decode(ids, skip_special_tokens=True)
 
 
 def _changed_settings(own: Keys, original: Any) -> Keys:
