@@ -10,11 +10,21 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.task import Task
 
 MAX_LISTED = 3  # classes in a message
-BUILT_IN_PACKAGES = ("benchmarks.cv.", "benchmarks.asr.", "benchmarks.nlp.")  # a user's task may be beside these
+# Users add their own tasks to these packages too
+BUILT_IN_MODULES = {
+    "benchmarks.asr.speech_task",
+    "benchmarks.asr.whisper_task",
+    "benchmarks.cv.image_task",
+    "benchmarks.cv.mnist_task",
+    "benchmarks.nlp.chat_task",
+    "benchmarks.nlp.labelled_task",
+    "benchmarks.nlp.language_task",
+    "benchmarks.nlp.passage_task",
+}
 
 
 def is_built_in(task: Task) -> bool:
-    return type(task).__module__.startswith(BUILT_IN_PACKAGES)
+    return type(task).__module__ in BUILT_IN_MODULES
 
 
 def check_classes(trained: Sequence[str], task: Task) -> None:

@@ -66,7 +66,7 @@ if __name__ == "__main__":
     if "RANKS_PER_HOST" in os.environ:
         os.environ["GROUP_RANK"] = str(int(os.environ["RANK"]) // int(os.environ["RANKS_PER_HOST"]))
     if "AS_BUILT_IN" in os.environ:
-        Counting.__module__ = "benchmarks.cv.counting"
+        Counting.__module__ = "benchmarks.cv.mnist_task"
     if "FITS" in os.environ:
         link_fit.least_compression = lambda *_: float(os.environ["FITS"])
     main("", {"counting": Counting}, Path(__file__).parent, "counting")

@@ -11,7 +11,7 @@ from benchmarks.cv.image_task import ImageTask
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import batch_norm
-from horovod_dpsgd.training.startup.task_checks import check_classes, is_built_in
+from horovod_dpsgd.training.startup.task_checks import BUILT_IN_MODULES, check_classes, is_built_in
 from horovod_dpsgd.training.storage import model_folder
 
 
@@ -65,5 +65,7 @@ def test_batch_norm_refuses_one_sample_only_where_it_is_one_value():
 
 
 def test_a_task_that_a_user_has_put_beside_the_benchmarks_is_not_built_in():
-    own = type("Own", (ImageTask,), {"__module__": "benchmarks.mine"})
+    own = type("Own", (ImageTask,), {"__module__": "benchmarks.cv.mine"})
     assert [is_built_in(object.__new__(kind)) for kind in (ImageTask, own)] == [True, False]
+    modules = {".".join(path.with_suffix("").parts[-3:]) for path in REPOSITORY.glob("benchmarks/*/*_task.py")}
+    assert modules - {"benchmarks.nlp.encoder_task"} == BUILT_IN_MODULES  # which has only a base class
