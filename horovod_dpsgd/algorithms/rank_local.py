@@ -98,10 +98,10 @@ def of_rank(model: nn.Module) -> set[int]:
         return local
     shapes = {p.shape for p in _wrapped().values()}
     for module in model.modules():
-        layer = list(module.parameters(recurse=False))
+        layer = [p for p in module.parameters(recurse=False) if id(p) in candidates]
         may_be_a_copy = all(p.shape in shapes for p in layer)
         if not may_be_a_copy:
-            local |= candidates & set(map(id, layer))
+            local.update(map(id, layer))
     return local
 
 

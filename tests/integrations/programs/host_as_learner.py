@@ -247,6 +247,7 @@ def check_tables_whose_optimizer_is_created_after_wrapping_or_never():
     dense = nn.Linear(8, 8)
     tables = {name: nn.Embedding(4, 8) for name in ("late", "by_hand", "codebook")}
     model = nn.ModuleDict(tables | dict(dense=dense, target=nn.Linear(8, 8)))
+    model.target.positions = nn.Parameter(torch.zeros(3), requires_grad=False)
     optimizer = dpsgd.DecentralizedOptimizer(adamw(dense), model, **OPTIONS)
     local = adamw(model.late)
     check_learner_agrees(model)
