@@ -91,6 +91,9 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
     if is_set or is_edited:
         topology_choice.pin_compression(recipe)
         stored.compression = recipe.compression
+    if overrides.get("topology") == Matching.name:
+        topology_choice.withdraw_doubling(stored)
+        topology_choice.withdraw_doubling(recipe)
     recipe.is_topology_named = overrides.get("topology", AUTO) != AUTO
     if not of_job:  # else joining compares them
         check_resumable(stored, recipe)

@@ -22,7 +22,7 @@ from torch import nn
 
 from horovod_dpsgd.algorithms import auto_topology
 from horovod_dpsgd.job.placement import Placement, are_hosts_equal
-from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
+from horovod_dpsgd.topology import AUTO, Doubling, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
 
 UNSET: dict[str, Any] = {"compression": "none", "ranks_per_learner": None}  # "auto" may replace these values
@@ -63,7 +63,7 @@ def conclude(recipe: Recipe, hosts: Placement) -> None:
 
 
 def _is_open(recipe: Recipe) -> bool:
-    return recipe.auto_topology and recipe.auto_hosts == []
+    return recipe.auto_topology and recipe.auto_hosts == [] and not recipe.is_topology_named
 
 
 def _describe(hosts: Placement) -> list[str]:
@@ -196,6 +196,12 @@ def kept(keys: Mapping[str, Any], stored: Recipe) -> dict[str, Any]:
         if is_implied and keys.get(key, unset) == unset:
             choice[key] = getattr(stored, key)
     return choice
+
+
+def withdraw_doubling(recipe: Recipe) -> None:
+    """Return to `matching` if a job has stored `doubling`, but has ended before its choice was complete."""
+    if _is_open(recipe) and recipe.auto_choice.get("topology") == Doubling.name:
+        _store(recipe, topology=Matching.name)
 
 
 def pin_compression(recipe: Recipe) -> None:

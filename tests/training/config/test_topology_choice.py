@@ -202,6 +202,14 @@ def test_a_resume_that_names_its_topology_chooses_nothing(tmp_path, again):
     assert run_on("aabb", tmp_path, again, 7) == PAIRS
 
 
+@pytest.mark.parametrize("node_of", [TWO_HOSTS, (0, 0, 1, 1, 2, 2)])
+def test_a_resume_may_name_its_topology_after_a_job_that_failed_in_its_first_step(tmp_path, node_of):
+    (tmp_path / "config.yaml").write_text(started("--recipe fine-tune-resnet", node_of).text())
+    assert run_on("aabbcc", tmp_path, "--topology matching", 7) == HOSTS
+    assert run_on("aabbcc", tmp_path, "", 7) == HOSTS
+    assert choice(started(f"--init-from {tmp_path}")) == HOSTS
+
+
 def test_a_resume_that_names_its_topology_leaves_the_choice_open_for_new_runs(tmp_path):
     assert run_on("aabb", tmp_path, "--recipe fine-tune-resnet", 16) == HOSTS
     assert run_on("aaaabbbb", tmp_path, "--topology matching", 7, keeps_learners=False) == HOSTS
