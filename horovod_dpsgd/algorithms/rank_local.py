@@ -61,7 +61,7 @@ def register(optimizer: torch.optim.Optimizer, model: nn.Module, left_alone: Ite
         _unclaimed(each)  # now, for the same reason
     _choose_kept(model, ranks)
 
-    # Tensors beside the model may be the master weights of some layers, which the optimizer then trains after all
+    # An optimizer that holds tensors outside the model may train some layers through master weights
     if not set(model.parameters()).issuperset(parameters_of(optimizer)):
         _claim(_of_model[model], lambda each: not each.is_kept)
 

@@ -63,13 +63,13 @@ def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = Fal
     unchanged = learners.gather([id(t) in closed and closed[id(t)].checksum == checksum([t]) for t in tensors])
     if len(set(map(len, unchanged))) > 1:
         return False  # their models differ, which is an error later
-    kept = [t for t, everywhere in zip(tensors, map(all, zip(*unchanged, strict=True)), strict=True) if everywhere]
+    intact = [t for t, everywhere in zip(tensors, map(all, zip(*unchanged, strict=True)), strict=True) if everywhere]
     # Frozen ones may differ too, if they have been trained; those that are equal stay so to the bit
-    differ = Followers(model, [model]).to_average(kept, learners)
+    differ = Followers(model, [model]).to_average(intact, learners)
     statistics = {id(b) for b in running_statistics(model)}
     averaging.average_([t for t in differ if id(t) not in statistics], learners, is_coded=is_coded)
     averaging.average_([t for t in differ if id(t) in statistics], learners, torch.float64)
-    return bool(kept)
+    return bool(intact)
 
 
 def note_closed(model: nn.Module) -> None:

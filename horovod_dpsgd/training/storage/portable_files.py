@@ -226,7 +226,7 @@ def _same_tokenizer(files: Path, base: Part) -> Any:
 
 
 def _can_be_set(own: Any, original: Any) -> bool:
-    """Return whether the settings of two tokenizers differ only in what `_changed_settings` and a template carry."""
+    """Return whether the base's tokenizer can take the run's settings, by `_changed_settings` and a chat template."""
     known_roles = {*original.special_tokens_map, *original.SPECIAL_TOKENS_ATTRIBUTES}
     has_new_role = not known_roles.issuperset(own.special_tokens_map)
     has_lost_template = original.chat_template and not own.chat_template
