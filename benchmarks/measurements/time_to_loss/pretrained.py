@@ -1,86 +1,91 @@
-"""Fine-tune all weights of a pretrained model with SSGD and with compressed DPSGD, and compare their steps.
+"""Fine-tune all weights of a pretrained model with compressed DPSGD, beside SSGD, PowerSGD and a control.
 
-    python -m benchmarks.measurements.time_to_loss.pretrained distilgpt2 NOVELS --output pretrained.jsonl
+    python -m benchmarks.measurements.time_to_loss.pretrained resnet18 CIFAR10 --output pretrained.jsonl
 
-Each run is a job of the training programs. One rank stands for a host, whose ranks would average their gradients, and a
-single rank computes the steps of SSGD. DPSGD takes the better of SSGD's two learning rates, without any tuning.
+Each run is a job of the training programs, and all take SSGD's learning rate. One rank stands for a host, whose ranks
+would average their gradients. The methods are:
+
+    ssgd            one rank with the whole batch
+    powersgd-R      PyTorch's PowerSGD of rank R. It is linear, so two ranks compute the steps of any number of hosts
+    alone           the control: learners that average their weights only at the end
+    TOPOLOGY-N      DPSGD with compression=N, such as doubling-64
 """
 
 import json
+import re
 import subprocess
 import sys
 import tempfile
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.measurements.harness.mpi import mpirun
 from benchmarks.measurements.harness.store import ResultStore, Row
-from benchmarks.measurements.time_to_loss.steps import multiple_of_steps
-from horovod_dpsgd.report.table import markdown
-from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
+from horovod_dpsgd.report.table import markdown, median_and_range
+from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 
 PROGRAM = "python -m benchmarks.measurements.time_to_loss.pretrained"
-STEPS = 150
-SHORTER_STEPS = 90
+METHOD = re.compile(r"ssgd|alone|(powersgd|matching|doubling)-[1-9]\d*")
+DEFAULT_METHODS = ("ssgd", "powersgd-5", "alone", "doubling-64")
 
 
 class Experiment(NamedTuple):
-    """A recipe, the keys that change it, and the topologies and compressions that DPSGD tries on so many hosts."""
+    """A recipe, and what changes it."""
 
     domain: str
     recipe: str
+    lr: float
+    steps: int
     keys: tuple[str, ...]
-    rates: tuple[float, float]
-    hosts: int
-    exchanges: tuple[tuple[str, int], ...]
 
 
 EXPERIMENTS = {
-    "distilgpt2": Experiment(
-        domain="nlp",
-        recipe="fine-tune-gpt2",
-        keys=("data_options.heldout_blocks=256",),
-        rates=(5e-5, 1e-4),
-        hosts=2,
-        exchanges=(("matching", 16), ("matching", 64)),
-    ),
+    # The recipe freezes BatchNorm for eight ranks. With that, SSGD's steps do not depend on the number of ranks
     "resnet18": Experiment(
-        domain="cv",
-        recipe="fine-tune-resnet",
-        # What the recipe chooses for eight ranks. SSGD's steps then do not depend on the number of ranks
-        keys=("freeze_batch_norm=true", "data_options.heldout_subset=2000"),
-        rates=(5e-4, 1e-3),
-        hosts=8,
-        exchanges=(("matching", 64), ("doubling", 16)),
+        "cv", "fine-tune-resnet", 1e-3, 150, ("freeze_batch_norm=true", "data_options.heldout_subset=2000")
     ),
+    "minilm": Experiment("nlp", "fine-tune-encoder", 2e-4, 80, ("batch_size=32", "min_rank_batch=4")),
+    "distilgpt2": Experiment("nlp", "fine-tune-gpt2", 5e-5, 150, ("data_options.heldout_blocks=256",)),
 }
 
 
 @dataclass(frozen=True)
 class Run:
-    """One job. Without a compression it is SSGD."""
+    """One job of so many ranks."""
 
     model: str
+    method: str
+    ranks: int
     seed: int
     lr: float
-    steps: int = STEPS
-    topology: str | None = None
-    compression: int | None = None
+    steps: int
+
+    @classmethod
+    def of(cls, model: str, method: str, hosts: int, seed: int) -> "Run":
+        name = method.partition("-")[0]
+        ranks = {"ssgd": 1, "powersgd": 2}.get(name, hosts)
+        return cls(model, method, ranks, seed, EXPERIMENTS[model].lr, EXPERIMENTS[model].steps)
+
+    def keys(self) -> list[str]:
+        """Return the keys of the recipe that choose the method."""
+        name, _, number = self.method.partition("-")
+        if name == "ssgd":
+            return ["algo=ssgd"]
+        if name == "powersgd":
+            return ["algo=ssgd", f"power_sgd_rank={number}"]
+        if name == "alone":
+            return ["topology=matching", f"local_steps={self.steps + 1}"]
+        return [f"topology={name}", f"compression={number}"]
 
 
 def train(run: Run, data: Path) -> Row:
     """Start the job, and return the held-out figures of its result."""
     experiment = EXPERIMENTS[run.model]
-    keys = [*experiment.keys, "eval_own=false", "checkpoint_at_end=false", "checkpoint_minutes=0"]
+    keys = [*experiment.keys, *run.keys(), "eval_own=false", "checkpoint_at_end=false", "checkpoint_minutes=0"]
     keys += [f"seed={run.seed}", f"lr={run.lr:f}", f"max_steps={run.steps}", f"warmup={run.steps // 10}"]
-    if run.compression:
-        command = mpirun(experiment.hosts)
-        keys += [f"topology={run.topology}", f"compression={run.compression}"]
-    else:
-        command = mpirun(1)
-        keys.append("algo=ssgd")
-    command += [sys.executable, "-m", f"benchmarks.{experiment.domain}.train", "--recipe", experiment.recipe]
+    command = [*mpirun(run.ranks), sys.executable, "-m", f"benchmarks.{experiment.domain}.train"]
+    command += ["--recipe", experiment.recipe]
     for key in keys:
         command += ["--set", key]
     with tempfile.TemporaryDirectory() as folder:
@@ -92,29 +97,29 @@ def train(run: Run, data: Path) -> Row:
 def main() -> None:
     parser = OneLineParser(PROGRAM, description=__doc__)
     parser.add_argument("model", choices=EXPERIMENTS)
-    parser.add_argument("data", type=Path, metavar="FOLDER", help="of the novels, or of CIFAR-10")
+    parser.add_argument("data", type=Path, metavar="FOLDER", help="of CIFAR-10, the passages or the novels")
     parser.add_argument("--output", type=Path, required=True, metavar="FILE.jsonl", help="its runs are not repeated")
-    parser.add_argument("--seed", type=int, default=1, help="default: %(default)s")
+    parser.add_argument("--hosts", type=count, default=8, metavar="N", help="default: %(default)s")
+    parser.add_argument("--methods", nargs="+", default=DEFAULT_METHODS, help=f"default: {' '.join(DEFAULT_METHODS)}")
+    parser.add_argument("--seed", type=int, nargs="+", default=[1, 2, 3], help="default: 1 2 3")
     args = parser.parse_args()
-    experiment = EXPERIMENTS[args.model]
+    for method in args.methods:
+        if not METHOD.fullmatch(method):
+            parser.error(f"{method} is not one of ssgd, powersgd-R, alone, matching-N and doubling-N")
     store = ResultStore(args.output, packages=("torch", "transformers", "timm"))
 
-    def loss(run: Run) -> float:
+    def heldout(run: Run) -> Row:
         if not store.find(asdict(run)):
             store.append(asdict(run) | {"heldout": train(run, args.data)})
-        return float(store.find(asdict(run))[-1]["heldout"]["loss"])
+        return dict(store.find(asdict(run))[-1]["heldout"])
 
-    runs = [Run(args.model, args.seed, lr) for lr in experiment.rates]
-    baseline = min(runs, key=loss)
-    shorter = replace(baseline, steps=SHORTER_STEPS)
-    rows = [["SSGD", f"{run.lr:g}", str(run.steps), f"{loss(run):.4f}", ""] for run in (*runs, shorter)]
-    for topology, compression in experiment.exchanges:
-        run = replace(baseline, topology=topology, compression=compression)
-        method = f"{experiment.hosts} hosts, {topology}, N = {compression}"
-        multiple = multiple_of_steps(loss(run), loss(baseline), loss(shorter), STEPS / SHORTER_STEPS)
-        cell = f"{multiple:.2f}" if loss(run) <= loss(shorter) else f"over {STEPS / SHORTER_STEPS:.2f}"
-        rows.append([method, f"{run.lr:g}", str(run.steps), f"{loss(run):.4f}", cell])
-    print(markdown(["Method", "Learning rate", "Steps", "Held-out loss", "Steps over SSGD's"], rows))
+    rows = []
+    for method in args.methods:
+        results = [heldout(Run.of(args.model, method, args.hosts, seed)) for seed in args.seed]
+        accuracies = [100 - result["error_percent"] for result in results]
+        losses = [result["loss"] for result in results]
+        rows.append([method, median_and_range(accuracies, 1), median_and_range(losses, 3)])
+    print(markdown(["Method", "Top-1 in %", "Held-out loss"], rows))
 
 
 if __name__ == "__main__":
