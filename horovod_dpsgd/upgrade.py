@@ -90,8 +90,12 @@ def _to_10(state: State) -> State:
     return _filled(state, {"rescaling": added})
 
 
+def _to_21(state: State) -> State:
+    return state | {"even_shares": True}
+
+
 # By the format that each step leads to. Formats 11 and 12 only added entries that are optional today, too
-STEPS = {2: _to_2, 5: _to_5, 7: _to_7, 10: _to_10}
+STEPS = {2: _to_2, 5: _to_5, 7: _to_7, 10: _to_10, 21: _to_21}
 
 
 def _filled(state: State, defaults: State) -> State:

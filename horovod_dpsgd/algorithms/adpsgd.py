@@ -13,6 +13,7 @@ average exact weights in shared memory.
 
 from collections import Counter
 from collections.abc import Callable
+from typing import Any
 
 import torch
 
@@ -53,6 +54,10 @@ class ADPSGD(Decentralized):
         make_codec = self._codec_factory(Matching(2), device)  # in any topology, a learner has one partner in a step
         is_auto = self.settings.compressed == "auto"
         return PairCoding(self.part, make_codec, is_auto, self.topology, self.counterparts.rank, self.replica.size)
+
+    @property
+    def _coding(self) -> PairCoding:
+        return self.exchange.coding
 
     @property
     def staleness(self) -> Counter[int] | None:
@@ -104,6 +109,17 @@ class ADPSGD(Decentralized):
         change()
         self.replica.write_back()
         self.masters.write_back(updated=False)
+
+    def own_state(self) -> dict[str, Any]:
+        """The learners of a fixed group resume with their own weights, so their first grids need their distances."""
+        distances = self._coding.distances() if isinstance(self.exchange, PairAveraging) else []
+        return super().own_state() | ({"distances": distances} if distances else {})
+
+    def load_own_state(self, state: dict[str, Any]) -> None:
+        super().load_own_state(state)
+        distances = state.get("distances", [])
+        if isinstance(self.exchange, PairAveraging) and len(distances) == len(self.part.parameters):
+            self._coding.expect(distances)
 
     def _settle_exchanges(self) -> None:
         if isinstance(self.exchange, PairAveraging):  # a learner of an elastic job restarts by itself

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import Algorithm
 from horovod_dpsgd.gossip.buckets import in_buckets, views_by_bucket
-from horovod_dpsgd.gossip.codecs.modulo import MASKED
+from horovod_dpsgd.gossip.codecs.movement import MASKED
 from horovod_dpsgd.job import coded_mean
 from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.groups import nccl

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from functools import partial
+from statistics import median
 from typing import Any
 
 import numpy as np
@@ -24,6 +25,7 @@ from horovod_dpsgd.algorithms.rescaling.partners import AsynchronousSketches, Sk
 from horovod_dpsgd.algorithms.trained_alone import TrainedAlone
 from horovod_dpsgd.gossip import Exchange, PairAveraging
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
+from horovod_dpsgd.gossip.async_pairs.pair_coding import PairCoding
 from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.gossip.transports import network_trial
@@ -117,6 +119,11 @@ class Decentralized(Adaptable):
     def _make_exchange_of_part(self) -> None:
         self.part, self._origins = self.replica.own_part(self.parameters)
         self.exchange = self.make_exchange()
+
+    @property
+    @abstractmethod
+    def _coding(self) -> Codec | PairCoding:
+        """What makes the messages of `exchange`."""
 
     def _averaged_learners(self) -> float:
         """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""
@@ -260,6 +267,15 @@ class Decentralized(Adaptable):
     def _open_exchange(self) -> None:
         self._make_exchange_of_part()
         self.exchange.restart(self.step)
+
+    def take_new_parameters(self) -> bool:
+        """As in `Adaptable`. A new codec takes over how far the learners are apart in the old parameters."""
+        known = dict(zip(self._origins, self._coding.distances(), strict=False))
+        # Other ranks of this learner have exchanged the rest
+        of_old = dict.fromkeys(self.parameters.parameters, median(known.values() or [0])) | known
+        keeps_weights = super().take_new_parameters()
+        self._coding.expect([of_old.get(p, 0) for p in self._origins])
+        return keeps_weights
 
     @abstractmethod
     def make_exchange(self) -> Exchange | PairAveraging | ElasticPairs:

@@ -116,6 +116,7 @@ class Exchange(ABC):
 
     def restart(self, step: int) -> None:
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""
+        self.codec.start(self.parameters.parameters)
         self.step = step
         self.exposed_seconds = 0.0
         self._publishing_seconds = 0.0

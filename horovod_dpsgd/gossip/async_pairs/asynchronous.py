@@ -75,6 +75,7 @@ class PairAveraging(PairProtocol[int]):
     def restart(self, step: int) -> None:
         """Start or restart at `step` with the model's current weights. Collective. Call `settle` before."""
         self.parameters.gather(out=self.shared)
+        self.coding.start(self.parameters.views(self.shared))
         self.step = step
         self._averages_at_copy = 0  # the value of `averages` when w_j was copied from x_j
         self._save_last()

@@ -112,6 +112,8 @@ class ElasticPairs:
         if not self._is_continuing:
             self._on_leader(PairLinks.restart)
             self._weights.restart()
+            with self._weights.coding_paused():
+                self.coding.start(self.parameters.parameters)
             self.step = step
 
     @contextmanager

@@ -8,7 +8,7 @@ import math
 import statistics
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, cast
 
@@ -126,7 +126,9 @@ class PairCoding:
         rank: int,
         ranks: int = 1,
     ) -> None:
-        self._codecs: defaultdict[int, Codec] = defaultdict(make_codec)
+        self._make_codec = make_codec
+        self._latest = make_codec()  # the one that was used last
+        self._codecs: defaultdict[int, Codec] = defaultdict(self._new_codec, {UNMEASURED: self._latest})
         self._copies = {EXACT: CopyCodec(parameters), ROUNDED: CopyCodec(parameters, is_rounded=True)}
         self.is_auto = is_auto
         self._topology = topology
@@ -143,6 +145,26 @@ class PairCoding:
         self.seconds = 1e-3
         self.urgent_passes = 0.0
         self.round: int | None = None
+
+    def _new_codec(self) -> Codec:
+        """Return the codec of a new tier, whose first grids are those of the last exchange."""
+        codec = self._make_codec()
+        codec.load_state_dict(self._latest.state_dict())
+        return codec
+
+    def start(self, weights: list[Tensor]) -> None:
+        """See `Codec.start`."""
+        for codec in self._codecs.copy().values():
+            codec.start(weights)
+
+    def distances(self) -> list[float]:
+        """See `Codec.distances`."""
+        return self._latest.distances()
+
+    def expect(self, distances: Sequence[float]) -> None:
+        """See `Codec.expect`."""
+        for codec in self._codecs.copy().values():
+            codec.expect(distances)
 
     def note_step(self) -> None:
         before = self._stepped_at
@@ -194,8 +216,11 @@ class PairCoding:
         return part and coding | {"position": part[0], "fraction": part[1], "repeats": repeats}
 
     def state_dict(self) -> dict[int, Any]:
-        """Return the grids of each tier. A learner without them averages nothing in its first pass over the weights."""
-        return {tier: codec.state_dict() for tier, codec in self._codecs.copy().items()}
+        """Return the grids of each tier, for a learner that joins. It measures the movement of its own weights."""
+        states = {tier: codec.state_dict() for tier, codec in self._codecs.copy().items()}
+        for state in states.values():
+            state.pop("movement", None)
+        return states
 
     def load_state_dict(self, state: dict[int, Any]) -> None:
         for tier, of_codec in state.items():
@@ -237,4 +262,5 @@ class PairCoding:
         is_valid = kind == SHARE and UNMEASURED <= tier <= MAX_TIER and 0 <= position <= 1 and 0 < fraction <= 1
         if not (is_valid and isinstance(codec := self._codecs[tier], ModuloCodec)):
             raise Malformed("a message has no valid 'coding'")
+        self._latest = codec
         return codec.part(position, fraction)

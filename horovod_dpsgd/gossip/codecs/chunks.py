@@ -1,8 +1,8 @@
 """A model's weights as rows of equal length, of which a few can be read or changed without touching the others."""
 
 from bisect import bisect_left
-from collections.abc import Sequence
-from itertools import groupby, product
+from collections.abc import Iterator, Sequence
+from itertools import product
 
 import torch
 from torch import Tensor
@@ -10,7 +10,7 @@ from torch import Tensor
 from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, has_strides
 from horovod_dpsgd.parameters import FlatParameters, scratch_elements
 
-PADDING = 1e-30  # too small to matter, but not zero: chunks with zeros are coded more coarsely
+PADDING = 1e-30  # too small to matter, but not zero: chunks with dead weights are coded more coarsely
 
 
 class Chunks:
@@ -19,25 +19,25 @@ class Chunks:
     First comes every `stride`-th weight of all parameters of a group, then the weights next to those, and so on. A run
     of chunks is then spread over all layers, which ends at a lower loss than averaging one layer after the other.
 
-    groups: a number for each parameter. at_once: how many chunks to compute with at a time, to bound the memory.
+    groups: the indices of each group's parameters, with its stride.
+    at_once: how many chunks to compute with at a time, to bound the memory.
     model_bytes: the size of the model on this device, if `parameters` are only a part of it.
     """
 
     def __init__(
         self,
         parameters: FlatParameters,
-        groups: Sequence[int],
+        groups: Sequence[tuple[Sequence[int], int]],
         length: int,
-        stride: int,
         device: torch.device,
         model_bytes: int = 0,
     ) -> None:
         self._parameters = parameters
         self.length = length
-        self._stride = stride
+        self._strides = {index: stride for indices, stride in groups for index in indices}
         self._slices: list[tuple[int, int, int, int]] = []  # a place here; a parameter's index, first weight and count
         self._end = 0
-        for _, indices in groupby(sorted(range(len(groups)), key=groups.__getitem__), key=groups.__getitem__):
+        for indices, stride in groups:
             for offset, index in product(range(stride), indices):
                 if size := len(range(offset, parameters.parameters[index].numel(), stride)):
                     self._slices.append((self._end, index, offset, size))
@@ -49,6 +49,11 @@ class Chunks:
 
     def __len__(self) -> int:
         return self._end // self.length
+
+    def spans(self) -> Iterator[tuple[int, slice]]:
+        """Yield the index of a parameter, and a run of chunks that hold some of its weights, for all such runs."""
+        for start, index, _, size in self._slices:
+            yield index, slice(start // self.length, (start + size - 1) // self.length + 1)
 
     @torch.no_grad()
     def read(self, weights: list[Tensor], chunks: slice) -> Tensor:
@@ -83,7 +88,8 @@ class Chunks:
                 tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
             first = max(low, start)
             last = min(high, start + size)
-            offset += tensor.storage_offset() + (first - start) * self._stride
-            pieces.append(tensor.as_strided((last - first,), (self._stride,), offset))
+            stride = self._strides[index]
+            offset += tensor.storage_offset() + (first - start) * stride
+            pieces.append(tensor.as_strided((last - first,), (stride,), offset))
             places.append(flat[first - low : last - low])
         return pieces, places, copies

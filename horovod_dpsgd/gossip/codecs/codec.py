@@ -41,6 +41,10 @@ class Codec(ABC):
     def nbytes(self) -> int:
         return self.numel * self.dtype.itemsize
 
+    def start(self, weights: list[Tensor]) -> None:
+        """Look at the weights with which the exchanges start or restart."""
+        return None
+
     def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
         """Look at the weights this many updates before they are encoded for `exchange`."""
         return None
@@ -61,6 +65,14 @@ class Codec(ABC):
         """Estimate |w_k - w_j| / |w_j| from bytes in host memory that begin with the two messages. It may be NaN."""
         mine, theirs = (self.sample(data[: self.nbytes].view(self.dtype)).double() for data in (own, other))
         return float((theirs - mine).norm() / mine.norm())
+
+    def distances(self) -> list[float]:
+        """Return how far each tensor is from a partner's, as a root mean square. It is 0 if that is not known."""
+        return []
+
+    def expect(self, distances: Sequence[float]) -> None:
+        """Prepare the first exchanges for learners that are this far apart already. See `distances`."""
+        return None
 
     def state_dict(self) -> dict[str, Any]:
         """Return what this learner needs to resume exactly."""

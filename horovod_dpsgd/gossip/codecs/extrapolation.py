@@ -36,14 +36,13 @@ SHORT_HORIZON = 3
 class Extrapolation:
     """The recent past of the share that is sent next. All tensors have a row for each chunk.
 
-    horizon: the steps between two averages of a weight.
+    horizon: the steps between two averages of a weight, or a column with those of each chunk.
     past: "earlier" is an exchange and a sample of its share two updates before. "last" is the same one update before,
         followed by all of the share.
     """
 
-    def __init__(self, horizon: float) -> None:
+    def __init__(self, horizon: float | Tensor) -> None:
         self.horizon = horizon
-        self._limit = MAX_PREDICTION * max(1, SHORT_HORIZON / horizon) ** 1.5
         self.past: dict[str, Any] = {}
         self._kept: tuple[Tensor, Tensor] | None = None
 
@@ -61,13 +60,10 @@ class Extrapolation:
     def note_correction(self, first_row: int, correction: Tensor, alpha: float) -> None:
         """Note that an average has added alpha x `correction` to some chunks, so that it is not taken for an update.
 
-        first_row: the place of their first one in the share of "earlier". Chunks outside that share are ignored.
+        first_row: the place of their first one in the share of "earlier".
         """
         _, earlier = self.past["earlier"]
-        start = max(first_row, 0)
-        stop = min(first_row + len(correction), len(earlier))
-        if start < stop:
-            earlier[start:stop].add_(correction[start - first_row : stop - first_row, ::SAMPLED], alpha=alpha)
+        earlier[first_row : first_row + len(correction)].add_(correction[:, ::SAMPLED], alpha=alpha)
 
     def keep_update(self, share: Tensor) -> None:
         """Keep the last update of `share`. Requests are extrapolated with it, even if they follow the next update."""
@@ -84,7 +80,7 @@ class Extrapolation:
         else:
             return
         size = gain * torch.linalg.vector_norm(update, dim=1, keepdim=True) / update.shape[1] ** 0.5
-        fading = (2 - size / (self._limit * distance)).nan_to_num_(0).clamp_(0, 1)
+        fading = (2 - size / (_limit(self._horizon_of(rows)) * distance)).nan_to_num_(0).clamp_(0, 1)
         values.addcmul_(update, gain * fading)
 
     def _measure(self, rows: slice, values: Tensor, out: Tensor | None = None) -> tuple[Tensor, Tensor]:
@@ -96,7 +92,17 @@ class Extrapolation:
         # Unlike a cosine, this is small if only one of the two updates is a jump
         r = 2 * (new * old).sum(1, keepdim=True) / new.square().addcmul_(old, old).sum(1, keepdim=True)
         r = r.nan_to_num_(0).clamp_(0, MAX_CORRELATION)
-        return update, r * (1 - r**self.horizon) / (1 - r)
+        return update, r * (1 - r ** self._horizon_of(rows)) / (1 - r)
+
+    def _horizon_of(self, rows: slice) -> float | Tensor:
+        return self.horizon[rows] if isinstance(self.horizon, Tensor) else self.horizon
+
+
+def _limit(horizon: float | Tensor) -> float | Tensor:
+    """Return the largest prediction that is used in full, as a fraction of the pair's distance."""
+    shortness = SHORT_HORIZON / horizon
+    at_least_one = shortness.clamp_(min=1) if isinstance(shortness, Tensor) else max(1, shortness)
+    return MAX_PREDICTION * at_least_one**1.5
 
 
 def copy_past(past: dict[str, Any], device: torch.device | str) -> dict[str, Any]:

@@ -10,11 +10,16 @@ The weights are cut into chunks, and the exchanges take the chunks in turn. For 
 
 Each learner takes h from the chunk's earlier exchanges, so no round trip is needed to agree on it. A grid grows at once
 and shrinks slowly, and partners take over the coarser one. So all learners have nearly the same grids, which suit the
-pairs that are furthest apart. If two grids differ, both partners use the resolution of the coarser and the range of the
-finer. d depends only on the two messages, so it keeps the mean even where it is wrong. The host never waits for a GPU.
+pairs that are furthest apart. A chunk that has moved further than usual, as all have before their first exchange, gets
+a wider grid for one message (see `movement`). If two grids differ, both partners use the resolution of the coarser and
+the range of the finer. d depends only on the two messages, so it keeps the mean even where it is wrong. The host waits
+for a GPU only to change the plan.
 
-Rounding noise would end the zeros of a pruned model. So in a chunk with zeros, the lowest bit of each code says instead
-whether the weight at that place is zero, and d is 0 where both weights are. The other bits are codes on the grid 2h.
+The plan says how often each tensor is averaged (see `classes`). Without one, all are averaged equally often.
+
+Rounding noise would end the zeros of a pruned model, and wake the dead filters of a pretrained one. So in a chunk with
+weights far below the grid, the lowest bit of each code says instead whether the weight at that place is such a zero,
+and d is 0 where both weights are. The other bits are codes on the grid 2h.
 
 Rounding noise is about a tenth of the learners' distance. Each parameter group has its own chunks, so its updates
 add no noise to the others. A chunk with a NaN is not averaged, and bfloat16 weights agree only up to their rounding.
@@ -27,25 +32,26 @@ from __future__ import annotations
 
 import copy
 import hashlib
-import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.codecs import share_order
-from horovod_dpsgd.gossip.codecs.chunks import Chunks
+from horovod_dpsgd.gossip.codecs import classes, grids, share_order
+from horovod_dpsgd.gossip.codecs.chunks import PADDING, Chunks
 from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES, Codec, Messages
 from horovod_dpsgd.gossip.codecs.extrapolation import Extrapolation, copy_past
+from horovod_dpsgd.gossip.codecs.grids import FINEST as FINEST
+from horovod_dpsgd.gossip.codecs.grids import distance_of, grid_of
+from horovod_dpsgd.gossip.codecs.movement import MASKED, Movement
+from horovod_dpsgd.gossip.codecs.runaway import RunawayCheck
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
-from horovod_dpsgd.pytorch.devices import Readback
 from horovod_dpsgd.topology import Topology, is_doubling
-
-log = logging.getLogger(__name__)
 
 LEVELS = 16  # of a code
 # Weights in a chunk. Short chunks rotate badly, and are only for tiny models
@@ -56,17 +62,17 @@ CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
 MIN_SHARES = 3  # to extrapolate, which takes a copy of a share. The topology `doubling` always extrapolates
 LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
-# A scale is a byte that stands for 2^(scale / 4 + FINEST). The grid is the next lower power of two
-FINEST = -44
-FIRST_SCALE = 96
-STEPS_PER_DISTANCE = 1.05  # the partners' root mean square difference over the scale. At 3 grid steps codes wrap
+# A weight counts as zero below DEAD_WEIGHT, but that limit is kept between these fractions of the grid. The fine grids
+# of a warm-up would otherwise lift dead weights above the limit of each next grid
+DEAD_WEIGHT = 5e-7
+DEAD_RANGE = 2**-12, 2**-4
 FINER_WITH_ZEROS = 0.75  # multiplies the scale: three bits gain more by less rounding than they lose by wrapping
 ROUNDING_VARIANCE = 1 / 6  # of k, from rounding both partners' weights
+SPARSE_VARIANCE = 1 / 4  # of k. Below it, the few k that are not 0 count the mean absolute difference in grid steps
 # The mean of (k / levels)^2 up to which no codes wrap around, and from which k is as good as uniform
 UNWRAPPED = 0.035
 UNIFORM = 0.075
-MASKED = -1e9  # and below: attention masks, which would swamp the other weights of their chunk
-RUNAWAY = 30  # times the usual distance
+USUAL_MOVEMENT = 4  # times the squared distance, for a chunk whose grid is known, but not its movement
 
 
 class Message(NamedTuple):
@@ -90,6 +96,7 @@ class ModuloCodec(Codec):
     model_bytes: see `Chunks`.
     is_asynchronous: whether pairs average at their own pace. `doubling` is then treated like any other topology.
     chunks: reads and changes the weights. The codec never touches them in another way.
+    urgencies: those of the last `plan`, or None.
 
     Messages may also be in host memory. The device then holds only one batch of their chunks at a time.
     """
@@ -111,30 +118,87 @@ class ModuloCodec(Codec):
         graph = topology.graph
         device = device or parameters.device
         partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
-        weights = sum(p.numel() for p in parameters.parameters)
-        budget = 4 * weights / ratio / max(1, partners) - HEADER_BYTES
+        self._sizes = [p.numel() for p in parameters.parameters]
+        budget = 4 * sum(self._sizes) / ratio / max(1, partners) - HEADER_BYTES
         budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
         length = min(MAX_LENGTH, max(MIN_LENGTH, 2 ** int(math.log2(budget / 4))))
-        stride = min(MAX_STRIDE, round(weights / (2 * budget)) | 1)  # odd: an even one may stay in one column
-        self.chunks = Chunks(parameters, groups, length, stride, device, model_bytes)
-        self._resize(int(budget // (length // 2 + CHUNK_HEADER)))
-        self._full_count = self._count
-        self._position: int | None = None  # the first chunk of a share that does not move on
+        (even,) = classes.divide(self._sizes, groups, length, max(1, int(budget // (length // 2 + CHUNK_HEADER))))
+        self._divide = partial(classes.divide, self._sizes, groups, length, even.sent)
+        self._cut = partial(Chunks, parameters, length=length, device=device, model_bytes=model_bytes)
+        self._even_stride = _stride(sum(self._sizes) / (2 * budget))
+        self._topology = topology
         self._is_interleaved = is_doubling(graph) and not is_asynchronous
-        order = share_order.interleaved if self._is_interleaved else share_order.by_period
-        self._first_chunk = partial(order, len(self.chunks), self._count, graph.period)
+        self._position: int | None = None  # the first chunk of a share that does not move on
         # From a hash, since random generators may give other numbers on a host with another version of their library
         digest = bytearray(hashlib.shake_128(b"signs").digest(SIGN_PATTERNS * length))
         bits = torch.frombuffer(digest, dtype=torch.uint8).view(SIGN_PATTERNS, length) % 2
         # A copy from the host is complete when it returns, unlike a kernel. So any stream may use these at once
         self._signs = (bits.float() * 2 - 1).to(device)
-        self._scales = torch.full((len(self.chunks), 1), FIRST_SCALE, dtype=torch.uint8, device="cpu").to(device)
-        shares = len(self.chunks) / self._count
-        extrapolates = has_bounded_updates and (shares >= MIN_SHARES or self._is_interleaved)
+        self.urgencies: list[float] | None = None
+        self._lay_out([even])
+        self._resize(even.sent)
+        self._full_count = self._count
+        extrapolates = has_bounded_updates and (even.interval >= MIN_SHARES or self._is_interleaved)
         self.observed_updates = 2 if extrapolates else 0
-        self._extrapolation = Extrapolation(horizon=shares * topology.local_steps)
         self._of_parts: dict[tuple[int | None, int], Extrapolation] = {}  # by their first chunk and their size
-        self._runaway = RunawayCheck(interval=max(8, math.ceil(shares)))
+        self._runaway = RunawayCheck(interval=max(8, math.ceil(even.interval)))
+
+    def _lay_out(self, weight_classes: list[classes.WeightClass]) -> None:
+        """Cut the weights into the chunks of these classes, one class after the other. Nothing is known of them yet."""
+        device = self._signs.device
+        self._classes = weight_classes
+        strides = [_stride(each.interval) for each in weight_classes]
+        horizons = [each.interval * self._topology.local_steps for each in weight_classes]
+        if len(weight_classes) == 1:
+            strides = [self._even_stride]
+            self._extrapolation = Extrapolation(horizons[0])
+        else:
+            by_row = np.repeat(horizons, [each.sent for each in weight_classes])
+            self._extrapolation = Extrapolation(torch.from_numpy(by_row).float()[:, None].to(device))
+        pairs = zip(weight_classes, strides, strict=True)
+        self.chunks = self._cut([(group, stride) for each, stride in pairs for group in each.groups])
+        self._scales = grids.first_scales(len(self.chunks), device)
+        self._movement = Movement(len(self.chunks), self._signs[0])
+
+    def plan(self, urgencies: list[float], weights: list[Tensor]) -> None:
+        """Average each tensor at a rate in proportion to its urgency, from the next message on.
+
+        All learners must call it with the same urgencies between the same exchanges, while no message is in flight.
+        """
+        self.urgencies = urgencies
+        weight_classes = self._divide(urgencies)
+        if weight_classes == self._classes:
+            return
+        self._for_all_chunks(weights, lambda run, values: self._movement.note([run], values))
+        distances = self.distances()
+        self._lay_out(weight_classes)
+        self.start(weights)
+        self.expect(distances)
+
+    def start(self, weights: list[Tensor]) -> None:
+        self._for_all_chunks(weights, self._movement.start)
+
+    def _for_all_chunks(self, weights: list[Tensor], visit: Callable[[slice, Tensor], object]) -> None:
+        batch = min(self.chunks.at_once, self._full_count)  # so that it takes no more memory than a message does
+        for first in range(0, len(self.chunks), batch):
+            run = slice(first, min(first + batch, len(self.chunks)))
+            visit(run, self.chunks.read(weights, run))
+
+    def distances(self) -> list[float]:
+        """Each chunk counts by its own squared distance, so those that have not been exchanged are left out."""
+        squares = (grids.measured_squares(self._scales) + self._movement.growth()).cpu().double().numpy()
+        sums = np.zeros((2, len(self._sizes)))
+        for index, run in self.chunks.spans():
+            sums[:, index] += np.square(squares[run]).sum(), squares[run].sum()
+        means = np.divide(*sums, out=np.zeros(len(self._sizes)), where=(sums[1] > 0) & np.isfinite(sums[1]))
+        return [math.sqrt(mean) for mean in means]
+
+    def expect(self, distances: Sequence[float]) -> None:
+        squares = np.zeros((len(self.chunks), 1))
+        for index, run in self.chunks.spans():
+            squares[run] = squares[run].clip(min=distances[index] ** 2)
+        self._scales.fill_(grids.FIRST_SCALE)
+        self._movement.assume(growth=torch.from_numpy(squares).float(), usual=0)
 
     def _resize(self, count: int) -> None:
         self._count = max(1, min(len(self.chunks), count))  # chunks in a message
@@ -144,7 +208,7 @@ class ModuloCodec(Codec):
     def part(self, position: float, fraction: float) -> ModuloCodec:
         """Return a codec with the same grids, whose share always covers this `fraction` of the weights from `position`.
 
-        Both are relative, so that they mean the same for ranks whose shards have different sizes.
+        Both are relative, so that they mean the same for ranks whose shards have different sizes. It needs even shares.
         """
         part = copy.copy(self)
         part._resize(math.ceil(round(fraction * len(self.chunks), 6)))
@@ -171,35 +235,40 @@ class ModuloCodec(Codec):
     def _read(self, exchange: int, weights: list[Tensor], every: int = 1) -> Tensor:
         """Return a copy of every so many weights of each chunk of an exchange."""
         share = torch.empty(self._count, self.chunks.length // every, dtype=torch.float32, device=weights[0].device)
-        for batch, rows in self._share(exchange):
-            torch.cat([self.chunks.read(weights, run)[:, ::every] for run in self._runs(batch)], out=share[rows])
+        for runs, rows in self._share(exchange):
+            torch.cat([self.chunks.read(weights, run)[:, ::every] for run in runs], out=share[rows])
         return share
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
-        for batch, rows in self._share(exchange):
+        if not self._movement.is_started:
+            self.start(weights)
+        for runs, rows in self._share(exchange):
             target = self._parts(out, rows)
-            runs = self._runs(batch)
             message = target.to(self._signs.device)
             values = torch.cat([self.chunks.read(weights, run) for run in runs])
-            exponents = torch.cat([self._scales[run] for run in runs], out=message.scales) >> 2
-            message.codes.copy_(_packed((values == 0).view(torch.uint8)))
+            measured = torch.cat([self._scales[run] for run in runs])
+            exponents = message.scales.copy_(grids.widened(measured, self._movement.note(runs, values))) >> 2
+            grid = grid_of(exponents)
+            message.codes.copy_(_packed(_are_dead(values, grid).view(torch.uint8)))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
-            self._extrapolation.apply(exchange, rows, values, _distance(message.scales))
+            # Not the wider scales: large updates must not raise the limit of their own prediction
+            self._extrapolation.apply(exchange, rows, values, distance_of(measured))
             values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
             message.probes.copy_(values[:, :1]).view(torch.uint8)[:, :1].bitwise_and_(0xFE).add_(has_zeros)
             # Offsets of a third keep tiny weights away from a step of the grid. These two make all grids nested
             offsets = torch.where(exponents % 2 == 0, LEVELS / 3, 2 * LEVELS / 3)
-            codes = values.div_(_grid(exponents)).add_(offsets).floor_().int().to(torch.uint8)
+            codes = values.div_(grid).add_(offsets).floor_().int().to(torch.uint8)
             message.codes.add_(_packed(codes.bitwise_and_(LEVELS - 1 - has_zeros)))
             if out.device != self._signs.device:
                 torch._foreach_copy_(target[:3], message[:3])
         return out
 
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
-        for batch, rows in self._share(exchange):
+        upcoming = self._upcoming_runs()
+        for runs, rows in self._share(exchange):
             sent = self._parts(own, rows).to(self._signs.device)
-            runs = self._runs(batch)
+            measured = torch.cat([self._scales[run] for run in runs])
             scales = []
             sizes = [run.stop - run.start for run in runs]
             for message, share in others:
@@ -210,19 +279,31 @@ class ModuloCodec(Codec):
                 difference.masked_fill_(_unpacked(zeros).view(torch.bool), 0)
                 for run, of_run in zip(runs, difference.split(sizes), strict=True):
                     self.chunks.add(weights, run, of_run, share)
-                    self._note_correction(run, of_run, share)
-                scales.append(_next_scales(torch.maximum(sent.scales, received.scales), distance))
+                    self._note_correction(upcoming, run, of_run, share)
+                # A widened grid is dropped again, as it is far too coarse if all learners have loaded the same weights
+                before = torch.where(sent.scales > measured, measured, torch.maximum(sent.scales, received.scales))
+                scales.append(grids.next_scales(before, distance))
             torch._foreach_copy_([self._scales[run] for run in runs], torch.stack(scales).amax(0).split(sizes))
+            self._movement.end_interval(runs)
         self._runaway.note(self._scales, sent.probes)
 
-    def _note_correction(self, run: slice, correction: Tensor, alpha: float) -> None:
-        """Tell the extrapolation of a correction. Its chunks may be sent again at once, as all are at N = 7."""
-        if not self._is_interleaved or "earlier" not in self._extrapolation.past:
-            return
-        upcoming, _ = self._extrapolation.past["earlier"]
-        row = (run.start - self._first_chunk(upcoming)) % len(self.chunks)
-        for first_row in (row, row - len(self.chunks)):  # that share may also begin inside the run
-            self._extrapolation.note_correction(first_row, correction, alpha)
+    def _upcoming_runs(self) -> list[slice]:
+        """Return the share whose updates are being observed, if it may hold chunks that are corrected now."""
+        may_repeat = self._is_interleaved or len(self._classes) > 1  # as all chunks do at N = 7, or in the first class
+        if not may_repeat or "earlier" not in self._extrapolation.past:
+            return []
+        return self._runs(self._extrapolation.past["earlier"][0])
+
+    def _note_correction(self, upcoming: list[slice], run: slice, correction: Tensor, alpha: float) -> None:
+        """Tell the extrapolation of the part of a correction that lies in the `upcoming` runs."""
+        row = 0
+        for other in upcoming:
+            start = max(run.start, other.start)
+            stop = min(run.stop, other.stop)
+            if start < stop:
+                overlap = correction[start - run.start : stop - run.start]
+                self._extrapolation.note_correction(row + start - other.start, overlap, alpha)
+            row += other.stop - other.start
 
     def sample(self, message: Tensor) -> Tensor:
         return message[: 4 * self._count].view(torch.float32)  # the probes
@@ -230,34 +311,42 @@ class ModuloCodec(Codec):
     def out_of_range(self, own: Tensor, other: Tensor) -> tuple[float, float] | None:
         """Return the `part` whose codes have clearly wrapped around, from bytes that begin with the two messages."""
         sent, received = (self._parts(message, slice(None)) for message in (own, other))
-        reach = LEVELS / 2 * _grid(torch.minimum(sent.scales, received.scales) >> 2)
+        reach = LEVELS / 2 * grid_of(torch.minimum(sent.scales, received.scales) >> 2)
         if not (rows := ((received.probes - sent.probes).abs() > reach).nonzero()[:, 0].tolist()):
             return None
         count = len(self.chunks)
         return ((self._position or 0) + rows[0]) % count / count, (rows[-1] + 1 - rows[0]) / count
 
-    def _share(self, exchange: int) -> Iterator[tuple[slice, slice]]:
-        """Yield the chunks of an exchange in batches, each with its rows in the message.
+    def _runs(self, exchange: int) -> list[slice]:
+        """Return the chunks of an exchange in the order of its message: one or two runs from each class."""
+        if self._position is not None:
+            return _wrapped(self._position, self._count, 0, len(self.chunks))
+        order = share_order.interleaved if self._is_interleaved else share_order.by_period
+        runs = []
+        offset = 0
+        for each in self._classes:
+            first = order(each.chunks, each.sent, self._topology.graph.period, exchange)
+            runs += _wrapped(first, each.sent, offset, each.chunks)
+            offset += each.chunks
+        return runs
+
+    def _share(self, exchange: int) -> Iterator[tuple[list[slice], slice]]:
+        """Yield the chunks of an exchange in batches: the runs of each, and its rows in the message.
 
         cuFFT keeps a plan in GPU memory for each batch size, so there must be few sizes. A batch therefore continues
-        past the last chunk, with the first ones. A share whose size varies is cut into powers of two. These are
+        past the end of a run, with the next one. A share whose size varies is cut into powers of two. These are
         small, because PyTorch also keeps the temporary memory of each size.
         """
-        first = self._first_chunk(exchange) if self._position is None else self._position
         is_large_part = self._position is not None and self.fraction > LARGE_PART
+        runs = self._runs(exchange)
         row = 0
         while row < self._count:
-            start = (first + row) % len(self.chunks)
             count = min(self._count - row, self.chunks.at_once)
             if (is_large_part or self._count != self._full_count) and not self._signs.is_cpu:
                 count = 2 ** int(math.log2(min(count, self.chunks.at_once // 4 or 1)))
-            yield slice(start, start + count), slice(row, row + count)
+            batch, runs = _split_runs(runs, count)
+            yield batch, slice(row, row + count)
             row += count
-
-    def _runs(self, batch: slice) -> list[slice]:
-        """Return the one or two runs of consecutive chunks in a batch."""
-        end = len(self.chunks)
-        return [batch] if batch.stop <= end else [slice(batch.start, end), slice(0, batch.stop - end)]
 
     def _parts(self, message: Tensor, rows: slice) -> Message:
         sizes = [4 * self._count, self._count, self.chunks.length // 2 * self._count]
@@ -266,47 +355,72 @@ class ModuloCodec(Codec):
 
     def state_dict(self) -> dict[str, Any]:
         past = {"numel": self.numel} | copy_past(self._extrapolation.past, "cpu")
-        return {"scales": self._scales.to("cpu", copy=True), "extrapolation": past}
+        state = {"scales": self._scales.to("cpu", copy=True), "extrapolation": past}
+        return state | self._movement.state_dict() | {"urgencies": self.urgencies, "distances": self.distances()}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        # What was saved with another model or compression is measured anew
-        past = state.get("extrapolation", {})
+        """Of a state with another compression, only the plan and the distances are used."""
         self._extrapolation.past = {}
-        if "scales" in state and state["scales"].shape == self._scales.shape:
-            self._scales.copy_(state["scales"])
-            if past.get("numel") == self.numel and self.observed_updates:
-                self._extrapolation.past = copy_past(past, self._scales.device)
-
-
-class RunawayCheck:
-    """Warns once if the largest distance far exceeds the usual one, and also the size that the weights had at first.
-
-    interval: the exchanges between two checks. Each judges the numbers of the last, which a GPU has long copied.
-    """
-
-    def __init__(self, interval: int) -> None:
-        self._interval = interval
-        self._exchanges = 0
-        self._usual = 0.0
-        self._readback: Readback | None = None
-
-    def note(self, scales: Tensor, probes: Tensor) -> None:
-        self._exchanges += 1
-        if self._exchanges % self._interval:
+        if "scales" not in state:
             return
-        if self._readback:
-            distance = float(self._readback.result()[0])
-            weights = self._readback.result()[1:]
-            usual = self._usual or max(distance, float(weights.abs().nanmedian()) / RUNAWAY)
-            # The usual distance may grow with the third power of time, as in a warm-up with momentum
-            self._usual = max(usual, min(distance, usual * (1 + self._interval / self._exchanges) ** 3))
-            if distance > RUNAWAY * usual:
-                self._usual = math.inf
-                log.warning(
-                    "learners are moving apart: with compression, some weights differ by %.2g between partners, "
-                    "instead of at most %.2g. Lower the learning rate or the value of compression", distance, usual,
-                )  # fmt: skip
-        self._readback = Readback(torch.cat([_distance(scales.amax(0, keepdim=True)), probes]))
+        urgencies = state.get("urgencies")
+        self.urgencies = urgencies if urgencies and len(urgencies) == len(self._sizes) else None
+        weight_classes = self._divide(self.urgencies)
+        if weight_classes != self._classes:
+            self._lay_out(weight_classes)
+
+        past = state.get("extrapolation", {})
+        if state["scales"].shape != self._scales.shape or past.get("numel", self.numel) != self.numel:
+            self.expect(self._distances_in(state))
+            return
+        self._scales.copy_(state["scales"])
+        if "movement" in state:
+            self._movement.load_state_dict(state)
+        else:
+            self._movement.assume(growth=0, usual=USUAL_MOVEMENT * grids.measured_squares(self._scales))
+        if self.observed_updates:
+            self._extrapolation.past = copy_past(past, self._scales.device)
+
+    def _distances_in(self, state: dict[str, Any]) -> list[float]:
+        """Return a state's distance of each tensor, or else that of its typical chunk for all."""
+        distances: list[float] = state.get("distances", [])
+        if len(distances) == len(self._sizes):
+            return distances
+        return [float(grids.measured_squares(state["scales"]).median().sqrt())] * len(self._sizes)
+
+
+def _stride(interval: float) -> int:
+    """Return the stride with which each share is spread over all tensors. An even one might stay in one column."""
+    return min(MAX_STRIDE, round(interval) | 1)
+
+
+def _wrapped(first: int, count: int, offset: int, chunks: int) -> list[slice]:
+    """Return `count` of the `chunks` that follow `offset`, from their `first` on. They wrap around at the last."""
+    first %= chunks
+    at_end = min(count, chunks - first)
+    runs = [slice(offset + first, offset + first + at_end), slice(offset, offset + count - at_end)]
+    return runs if at_end < count else runs[:1]
+
+
+def _split_runs(runs: list[slice], count: int) -> tuple[list[slice], list[slice]]:
+    """Return the runs of the first `count` chunks, and those of the others."""
+    first = []
+    others = []
+    for run in runs:
+        middle = min(run.stop, run.start + count)
+        count -= middle - run.start
+        if run.start < middle:
+            first.append(slice(run.start, middle))
+        if middle < run.stop:
+            others.append(slice(middle, run.stop))
+    return first, others
+
+
+def _are_dead(values: Tensor, grid: Tensor) -> Tensor:
+    """Return which weights are so far below the grid that they count as zeros."""
+    least, most = DEAD_RANGE
+    limit = torch.maximum(least * grid, (most * grid).clamp_(max=DEAD_WEIGHT))
+    return (values.abs() < limit).logical_and_(values != PADDING)
 
 
 def _regridded(message: Message, other: Message) -> Message:
@@ -333,27 +447,16 @@ def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
     probe = (other.probes - own.probes).abs_()
     above_noise = (1 - ROUNDING_VARIANCE / variance).clamp_(min=0)
     unwrapped = ((UNIFORM - wrapping) / (UNIFORM - UNWRAPPED)).clamp_(0, 1)
-    factor = torch.where(probe < math.inf, above_noise * unwrapped * _grid(coarser), 0)
+    factor = torch.where(probe < math.inf, above_noise * unwrapped * grid_of(coarser), 0)
     steps.masked_fill_(steps == levels / -2, 0)  # half the way round has no sign
 
-    distance = (variance - ROUNDING_VARIANCE).clamp_(min=0).sqrt_() * _grid(coarser)
+    if_sparse = variance.clamp(max=SPARSE_VARIANCE).mul_(math.sqrt(math.pi / 2))
+    distance = torch.maximum((variance - ROUNDING_VARIANCE).clamp_(min=0).sqrt_(), if_sparse) * grid_of(coarser)
     # Codes that have wrapped around only give a lower bound. The probe gives the magnitude, as after a load. Twice
     # that keeps up with a distance that is still growing, as in a warm-up
     has_wrapped = wrapping > 0.8 * UNIFORM
     distance = torch.where(has_wrapped, 2 * torch.maximum(distance, probe), torch.maximum(distance, probe / 4))
     return steps.mul_(factor), distance * FINER_WITH_ZEROS ** (own.has_zeros | other.has_zeros)
-
-
-def _next_scales(scales: Tensor, distance: Tensor) -> Tensor:
-    """Return the scales that suit the distance, but shrink them by only half a bit, or a tenth of their excess."""
-    wanted = (distance / STEPS_PER_DISTANCE).log2_().sub_(FINEST).mul_(4).clamp_(min=0)
-    wanted = torch.where(distance < math.inf, wanted, scales)
-    least = scales - ((scales - wanted) / 10).clamp_(min=2)
-    return torch.maximum(wanted, least).round_().clamp_(max=255).to(torch.uint8)
-
-
-def _distance(scales: Tensor) -> Tensor:
-    return 2 ** (scales / 4 + FINEST)
 
 
 def _packed(codes: Tensor) -> Tensor:
@@ -362,11 +465,6 @@ def _packed(codes: Tensor) -> Tensor:
 
 def _unpacked(codes: Tensor) -> Tensor:
     return torch.cat([codes & (LEVELS - 1), codes >> 4], dim=1)
-
-
-def _grid(exponents: Tensor) -> Tensor:
-    """Return 2^(exponents + FINEST) exactly, from the bits of a float32."""
-    return ((exponents.int() + FINEST + 127) << 23).view(torch.float32)
 
 
 def _fourier(rows: Tensor, inverse: bool = False) -> Tensor:

@@ -425,14 +425,15 @@ class ElasticRun(TrainingRun):
     def _without_estimates(self, state: dict[str, Any]) -> dict[str, Any]:
         """Remove from the algorithm's state what a learner measures anew within a few steps."""
         state.pop("rescaling", None)
-        for key in ("published", "extrapolation"):
+        for key in ("published", "movement", "extrapolation"):
             state.get(self.replica.state_key or "", state).pop(key, None)
         return state
 
     def _own_state(self) -> dict[str, Any]:
-        """Return the algorithm's state without a message in flight, which would be outdated."""
+        """Return the algorithm's state without what would be outdated once the weights are replaced."""
         state = self.algorithm.own_state()
-        state.get(self.replica.state_key or "", state).pop("published", None)
+        for key in ("published", "movement"):
+            state.get(self.replica.state_key or "", state).pop(key, None)
         return state
 
     def require_equal(self, values: dict[str, Any]) -> None:

@@ -16,6 +16,7 @@ from horovod_dpsgd.algorithms import averaging, rank_local
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.moving import Followers, fingerprint
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.coded_mean import Coding
@@ -90,6 +91,7 @@ class Loaded(NamedTuple):
         saved_by, step: The name of the learner that saved this state, and its step; None in a plain optimizer's state.
         weights: The checksum of its weights.
         weights_may_differ: Whether training has begun.
+        even_shares: The state's entry of that name (see `DPSGD.keeps_even_shares`).
     """
 
     name: str
@@ -99,6 +101,7 @@ class Loaded(NamedTuple):
     weights: int = 0
     weights_may_differ: bool = False
     progress: dict[str, Any] | None = None
+    even_shares: bool = False
 
 
 class StateSync:
@@ -185,7 +188,13 @@ class StateSync:
         if own_state:
             self.weights_may_differ = False
         self._own_state = {key: value for key, value in own_state.items() if key not in ("model", "wrapped", "beside")}
-        self._loaded = Loaded(self._loaded.name, True, own_state.get("saved_by"), own_state.get("step"))
+        self._loaded = Loaded(
+            self._loaded.name,
+            loaded=True,
+            saved_by=own_state.get("saved_by"),
+            step=own_state.get("step"),
+            even_shares=own_state.get("even_shares", False),
+        )
         self.is_reached = False
 
     def reach(self) -> bool:
@@ -239,6 +248,8 @@ class StateSync:
             broadcast_state(algorithm)
         if shares_state or not first.weights_may_differ:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
+        if first.saved_by and isinstance(algorithm, DPSGD):
+            algorithm.choose_shares(first.even_shares)
         return has_kept
 
 
