@@ -249,11 +249,11 @@ class ModuloCodec(Codec):
             measured = torch.cat([self._scales[run] for run in runs])
             exponents = message.scales.copy_(grids.widened(measured, self._movement.note(runs, values))) >> 2
             grid = grid_of(exponents)
-            message.codes.copy_(_packed(_are_dead(values, grid).view(torch.uint8)))
+            message.codes.copy_(_packed(_dead_marks(values, grid)))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
             # Not the wider scales: large updates must not raise the limit of their own prediction
             self._extrapolation.apply(exchange, rows, values, distance_of(measured))
-            values.masked_fill_(values <= MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
+            torch.threshold_(values, MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
             message.probes.copy_(values[:, :1]).view(torch.uint8)[:, :1].bitwise_and_(0xFE).add_(has_zeros)
             # Offsets of a third keep tiny weights away from a step of the grid. These two make all grids nested
@@ -416,11 +416,14 @@ def _split_runs(runs: list[slice], count: int) -> tuple[list[slice], list[slice]
     return first, others
 
 
-def _are_dead(values: Tensor, grid: Tensor) -> Tensor:
-    """Return which weights are so far below the grid that they count as zeros."""
+def _dead_marks(values: Tensor, grid: Tensor) -> Tensor:
+    """Return a byte for each weight: 1 if it is so far below the grid that it counts as zero, and else 0."""
     least, most = DEAD_RANGE
     limit = torch.maximum(least * grid, (most * grid).clamp_(max=DEAD_WEIGHT))
-    return (values.abs() < limit).logical_and_(values != PADDING)
+    # In floats, which a CPU compares several times as fast as it makes booleans
+    sizes = (values - PADDING).abs_()
+    torch.threshold_(sizes, 0, math.inf)  # padding is not dead
+    return sizes.lt_(limit).to(torch.uint8)
 
 
 def _regridded(message: Message, other: Message) -> Message:

@@ -75,7 +75,7 @@ class Movement:
 
     def _sketch(self, values: Tensor) -> Tensor:
         """Return a random projection, which unlike a sample also finds the few rows that a table has trained."""
-        signed = (values * self._signs).masked_fill_(values <= MASKED, 0)
+        signed = torch.threshold(values, MASKED, 0).mul_(self._signs)
         return signed.view(len(values), -1, SKETCH).sum(1)
 
     def state_dict(self) -> dict[str, Any]:
