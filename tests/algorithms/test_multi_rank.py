@@ -6,7 +6,9 @@ from conftest import find_program
 from horovod_dpsgd.job import subgroups
 
 PROGRAM = find_program("several_ranks.py")
-BETWEEN_LEARNERS = ("ddp_before_and_after", "options", "compressed", "observed_share", "rescaled", "resumed", "errors")
+BETWEEN_LEARNERS = (
+    "ddp_before_and_after", "options", "compressed", "shared_budget", "observed_share", "rescaled", "resumed", "errors",
+)  # fmt: skip
 WITHIN_A_LEARNER = (
     "equation", "passes_of_one_rank", "overflow", "skipped", "unusual_gradients", "sparse_and_unfrozen", "checkpointed",
     "loaded_on_rank_0", "recipe",
@@ -16,7 +18,7 @@ WITHIN_A_LEARNER = (
 @pytest.mark.mpi
 def test_learners_of_two_ranks_train_by_equation_2(torchrun, soak):
     checks = () if soak else BETWEEN_LEARNERS
-    assert torchrun(6 if soak else 4, PROGRAM, *checks).stdout.count("passed") == (len(checks) or 18)
+    assert torchrun(6 if soak else 4, PROGRAM, *checks).stdout.count("passed") == (len(checks) or 19)
 
 
 @pytest.mark.mpi
@@ -27,7 +29,7 @@ def test_the_ranks_of_one_learner_agree(torchrun):
 @pytest.mark.mpi
 def test_they_do_under_mpirun_and_with_a_learner_that_has_no_partner(mpirun, soak):
     checks = () if soak else ("one_learner", "uneven")
-    assert mpirun(6, PROGRAM, *checks).stdout.count("passed") == (len(checks) or 18)
+    assert mpirun(6, PROGRAM, *checks).stdout.count("passed") == (len(checks) or 19)
 
 
 @pytest.mark.mpi

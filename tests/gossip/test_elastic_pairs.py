@@ -178,6 +178,17 @@ def test_extrapolation_brings_learners_closer_where_the_loss_is_flat_and_is_harm
     assert distances[1] < most * distances[0]
 
 
+def test_the_first_exchanges_average_also_when_a_link_changes_its_tier(monkeypatch):
+    job = Job(monkeypatch, 0, 64, [0.1, 0.1], two_sites(1e9))
+    for learner in job.living:
+        learner.exchange.restart(0)
+    job.run(0.7)
+    one, other = job.living
+    difference, gained = other.updates - one.updates, one.gained[other]
+    assert len(one.exchange.coding.state_dict()) > 1
+    assert gained @ difference > 0.05 * difference.square().sum(), "an exact average of all weights would give 0.5"
+
+
 def test_a_mean_waits_for_a_request_that_the_background_thread_has_not_sent_yet(monkeypatch):
     job = Job(monkeypatch, 0, "none", [100, 100], two_sites(WHOLE))
     monkeypatch.setattr(elastic_pairs, "meet", lambda _: None)

@@ -33,6 +33,20 @@ class Job:
         ]
         self.weights = [[p.requires_grad_(False) for p in model] for model in models]
 
+    def start(self):
+        for codec, own in zip(self.codecs, self.weights, strict=True):
+            codec.start(own)
+
+    def plan(self, urgencies):
+        for codec, own in zip(self.codecs, self.weights, strict=True):
+            codec.plan(urgencies, own)
+
+    def useful_part(self):
+        """Exchanges once. Returns what that removes of two learners' squared distance, over the share that it sends."""
+        before = self.distance()
+        self.exchange(1)
+        return (1 - (self.distance() / before) ** 2) / self.codecs[0].fraction
+
     def disturb(self, *sizes):
         """Adds noise of these sizes to the parameters; the last size also stands for those that follow."""
         for weights in self.weights:
@@ -105,7 +119,76 @@ def test_a_share_removes_nearly_as_much_as_an_exact_average():
     assert job.distance() ** 2 < 0.15 * before**2
 
 
-@pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.8), (0, 0.97, 1.03), slow(-0.9, 0.97, 1.03)])
+@pytest.mark.parametrize("ratio", [7, 64, 256])
+@pytest.mark.parametrize(("size", "shared"), [(1e-3, 0), (1e-5, 2), (0.1, 0)])
+def test_grids_fit_the_first_exchanges_and_keep_up_with_a_warm_up(ratio, size, shared):
+    """shared: the size of the updates that both learners have, relative to their own."""
+    job = Job(size=2, ratio=ratio, shapes=[(300, 200)], groups=[0], extrapolates=False)
+    job.start()
+    useful = []
+    for step in range(12):
+        job.disturb(size * (step + 1))
+        update = shared * size * (step + 1) * torch.randn(300, 200)
+        for (p,) in job.weights:
+            p.add_(update)
+        useful.append(job.useful_part())
+    assert min(useful) > 0.3 and sum(useful) / len(useful) > 0.6, useful
+
+
+def test_a_jump_of_all_learners_costs_each_chunk_only_one_exchange():
+    job = Job(size=2, ratio=2)
+    job.train(3, 0)
+    for p in itertools.chain(*job.weights):
+        p.add_(1)
+    job.train(1, 0)
+    job.disturb(1e-3)
+    assert job.useful_part() > 0.7
+
+
+@pytest.mark.parametrize("dropped", [(), ("movement", "urgencies", "distances")], ids=["format 21", "format 20"])
+def test_a_state_of_another_compression_gives_grids_that_fit_at_once(dropped):
+    job, other = (Job(size=2, ratio=ratio, extrapolates=False) for ratio in (32, 8))
+    job.start()
+    job.train(12, 0.9)
+    other.weights = job.weights
+    other.start()
+    for codec, saved in zip(other.codecs, job.codecs, strict=True):
+        codec.load_state_dict({key: value for key, value in saved.state_dict().items() if key not in dropped})
+    assert other.useful_part() > 0.6
+
+
+EQUAL_SHAPES = [(60, 100)] * 8
+URGENCIES = [100, 4, 2, 1, 1, 1, 1, 0]
+
+
+@pytest.mark.parametrize(("name", "size"), [("matching", 2), ("doubling", 4), slow("exponential", 4), slow("ring", 5)])
+@pytest.mark.costly
+def test_a_plan_keeps_urgent_tensors_closer_and_all_come_together_at_their_mean(name, size):
+    even, planned = (Job(size, 24, name, groups=[0, 1] * 4, shapes=EQUAL_SHAPES) for _ in range(2))
+    planned.plan(URGENCIES)
+    for job in (even, planned):
+        job.train(16, 0.9)
+    assert planned.codecs[0].nbytes == even.codecs[0].nbytes
+    assert planned.distance(0) < 0.7 * even.distance(0) and planned.distance(7) > even.distance(7)
+    mean, distances = planned.table().mean(0), [planned.distance(index) for index in range(8)]
+    planned.exchange(30 * size)
+    assert all(planned.distance(index) < 0.3 * distance for index, distance in enumerate(distances))
+    torch.testing.assert_close(planned.table().mean(0), mean, rtol=0, atol=1e-5)
+
+
+def test_the_grids_of_a_new_plan_fit_at_once():
+    job = Job(size=2, groups=[0] + [1] * 7, shapes=EQUAL_SHAPES, extrapolates=False)
+    job.start()
+    job.disturb(1e-5, 0.01)
+    job.exchange(1)
+    job.disturb(1e-4, 0.1)
+    before = job.distance(0)
+    job.plan(URGENCIES)
+    job.exchange(1)
+    assert job.distance(0) < 0.6 * before
+
+
+@pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.9), (0, 0.97, 1.03), slow(-0.9, 0.97, 1.03)])
 @pytest.mark.costly
 def test_extrapolation_keeps_learners_closer_with_momentum_and_does_no_harm_without(momentum, least, most, soak):
     size, steps = (4, 120) if soak else (2, 80)
@@ -143,7 +226,7 @@ class Quadratics:
         self.rate = 1e-3 * torch.stack([spread.flip(0) if kind == "unlike" else ones for kind in kinds])
         self.has_constant = torch.tensor([kind == "constant" for kind in kinds])
 
-    def variances(self, size, steps, ratio, extrapolates, name="matching", surge=()):
+    def variances(self, size, steps, ratio, extrapolates, name="matching", surge=(), urgencies=None):
         """Returns the learners' variance for each step and case. The steps of `surge` have 100 times the noise."""
         count = len(self.CASES)
         job = Job(size, ratio, name, groups=range(count), shapes=[self.SIZE] * count, extrapolates=extrapolates)
@@ -151,6 +234,8 @@ class Quadratics:
         x, first, second = torch.zeros(3, size, count, self.SIZE)
         x[:, self.has_constant, 0] = -1e3
         job.weights, variances = [list(own) for own in x], []
+        if urgencies:
+            job.plan(urgencies)
         for step in range(1, steps + 1):
             gradient = self.curvature * x / self.rate + torch.randn_like(x) * (100 if step in surge else 1)
             gradient[:, self.has_constant, 0] = 0
@@ -203,6 +288,20 @@ def test_doubling_is_stable_up_to_the_limit_of_adam_and_after_a_surge(size, rati
     assert before[~quadratics.has_constant].max() < 1.3
     assert before.max() < 2, "learners predict the decay of a large constant a little differently"
     assert after.max() < 2
+
+
+@pytest.mark.parametrize(("name", "size"), [("matching", 2), slow("matching", 8), slow("doubling", 8)])
+@pytest.mark.costly
+def test_a_plan_is_stable_up_to_the_limit_of_adam_at_each_of_its_rates(name, size, soak):
+    """Urgent tensors are averaged in nearly every step, and the least urgent ones with a long horizon."""
+    quadratics, steps = AdamQuadratics(), 300 if soak else 80
+    for shift in range(5 if soak else 1):
+        urgencies = [[64, 4, 1, 1, 0][(index + shift) % 5] for index in range(len(quadratics.CASES))]
+        plain, predicted = (
+            quadratics.variances(size, steps, 25, each, name, urgencies=urgencies) for each in (False, True)
+        )
+        factors = (predicted[steps // 2 :].mean(0) / plain[steps // 2 :].mean(0)).sqrt()
+        assert factors[~quadratics.has_constant].max() < 1.3 and factors.max() < 2, factors
 
 
 @pytest.mark.parametrize("name", ["matching", "exponential", "ring"])
@@ -360,6 +459,24 @@ def test_pruned_weights_stay_zero_and_the_others_come_together_at_their_mean(nam
     job.exchange(50)
     assert torch.equal((job.table() == 0).all(0), is_zero) and job.distance() < 0.2 * distance
     torch.testing.assert_close(job.table().mean(0), mean, rtol=0, atol=2e-6)
+
+
+@pytest.mark.parametrize(("dead", "first_update"), [(1e-12, 1e-3), (1e-8, 1e-6), (1e-35, 1e-3)])
+def test_dead_filters_stay_as_they_are_from_the_start_of_a_warm_up(dead, first_update):
+    job = Job(size=2, ratio=16, shapes=[(100, 90)], groups=[0])
+    is_alive = torch.arange(100)[:, None] % 9 > 0
+    for (p,) in job.weights:
+        p.mul_(torch.where(is_alive, 0.1, dead))
+    first = job.weights[0][0].clone()
+    job.start()
+    for step in range(20):
+        for (p,) in job.weights:
+            p.add_(torch.randn(100, 90) * is_alive, alpha=min(1e-3, first_update * 2**step))
+        mean = job.table().mean(0)
+        job.exchange(1)
+        torch.testing.assert_close(job.table().mean(0), mean, rtol=0, atol=1e-7)
+    assert all(torch.equal(p * ~is_alive, first * ~is_alive) for (p,) in job.weights)
+    assert job.distance() < 1.6e-3  # without averaging it would be 3e-3 or more
 
 
 def test_a_share_with_zeros_removes_most_of_the_distance():

@@ -20,6 +20,7 @@ from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import learner_gradients
 from horovod_dpsgd.integrations.process_group import imitate_torchrun
 from horovod_dpsgd.lamb import LAMB
+from tests.support.unlike_tensors import UnlikeTensors
 
 torch.set_default_dtype(torch.float64)
 imitate_torchrun()  # a default process group, also under mpirun
@@ -202,6 +203,17 @@ def compressed():
     assert optimizer.consensus_distance() < distance / 4
     torch.testing.assert_close(job.mean(flat(model)), mean, rtol=0, atol=1e-6)
     check(model, optimizer)
+
+
+def shared_budget():
+    """The urgent tensors lie in the first half of the weights, and need the bytes of both ranks."""
+    model = UnlikeTensors()
+    optimizer = wrap(model, lambda m: torch.optim.AdamW(m.parameters()), compression=64, rescale_updates=False)
+    model.train_steps(optimizer, range(14), RANK)
+    weights = job.gather(model.table())
+    assert torch.equal(weights[RANK], weights[RANK // K * K])
+    assert model.urgent_over_others(job) < (0.2 if LEARNERS == 2 else 0.5), model.urgent_over_others(job)
+    optimizer.close()
 
 
 def observed_share():
@@ -410,9 +422,9 @@ def recipe():
 
 
 CHECKS = (
-    one_learner, equation, passes_of_one_rank, ddp_before_and_after, options, compressed, observed_share, rescaled,
-    overflow, skipped, uneven, unusual_gradients, sparse_and_unfrozen, resumed, checkpointed, loaded_on_rank_0, errors,
-    recipe,
+    one_learner, equation, passes_of_one_rank, ddp_before_and_after, options, compressed, shared_budget,
+    observed_share, rescaled, overflow, skipped, uneven, unusual_gradients, sparse_and_unfrozen, resumed, checkpointed,
+    loaded_on_rank_0, errors, recipe,
 )  # fmt: skip
 for each in CHECKS:
     if each.__name__ in sys.argv[1:] or not sys.argv[1:]:
