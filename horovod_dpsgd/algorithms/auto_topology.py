@@ -29,9 +29,7 @@ _warn_once = Once(log.warning)
 
 COMPRESSION = 4.0  # with a learner on each rank
 HOST_COMPRESSION = 16.0  # with each host as one learner, on a link that has not been measured
-# Where `doubling` saves steps: see results/time-to-loss
-DOUBLING_FROM_HOSTS = 3
-DOUBLING_UP_TO_COMPRESSION = 16
+DOUBLING_FROM_HOSTS = 3  # where it saves steps: see results/time-to-loss
 MIN_WEIGHTS = 1_000_000  # a smaller model loses more by the second wait inside a host than it gains by fewer bytes
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
 HEADER_ALLOWANCE = 1.05  # for what a transport adds to the weights
@@ -59,8 +57,8 @@ def choose(mixing: Mixing, node_of: Sequence[int], weights: int, asynchronous: b
 
 def between_hosts(hosts: int, mixing: Mixing) -> str:
     """Return the name of the topology for so many hosts that are one learner each, and train with Adam."""
-    is_mild = not isinstance(mixing.compression, str) and mixing.compression <= DOUBLING_UP_TO_COMPRESSION
-    return Doubling.name if is_mild and hosts >= DOUBLING_FROM_HOSTS else Matching.name
+    sends_shares = not isinstance(mixing.compression, str)
+    return Doubling.name if sends_shares and hosts >= DOUBLING_FROM_HOSTS else Matching.name
 
 
 def suggest(algorithm: Algorithm, setting: str, host_setting: str | None = None) -> None:

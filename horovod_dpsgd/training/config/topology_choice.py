@@ -8,7 +8,7 @@ Hosts count as other ones if their names or their numbers of ranks differ.
 `matching` is chosen on one host, if a host has a single rank, below a million trained weights, in an elastic job, and
 with `adpsgd`, `outer_lr`, `mix_moments` or several `ranks_per_learner`. Otherwise each host becomes one learner if the
 run uses Adam, AdamW or LAMB without `diagnostics`, and all hosts have equally many ranks. Three or more such hosts take
-`doubling`, unless the compression is above 16. Any other run gets `hierarchical` with `compression=4`.
+`doubling`, if the compression is a number. Any other run gets `hierarchical` with `compression=4`.
 """
 
 import math

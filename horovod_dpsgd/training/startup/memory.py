@@ -23,6 +23,7 @@ from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.task import Task
 
 USABLE = 0.85  # of a GPU or a host. The rest is left for activations, gathered layers and CUDA itself
+LARGE_SHARES_UP_TO = 16  # the compression up to which a copy of a share takes half of the weights or more
 LORA = "--set model_options.lora_rank=8 --set model_options.base_dtype=bfloat16"
 
 
@@ -59,7 +60,7 @@ def copies_of_weights(recipe: Recipe, ranks: int) -> int:
     # Two messages, and the scratch space of mixing and of a mean
     has_whole_copies = isinstance(recipe.compression, str) or recipe.topology == Hierarchical.name
     exchange = 3 if ranks > 1 and has_whole_copies else 1
-    if recipe.topology == Doubling.name and not has_whole_copies:
+    if recipe.topology == Doubling.name and not has_whole_copies and float(recipe.compression) <= LARGE_SHARES_UP_TO:
         exchange += 1  # the share that the codec extrapolates, which may be all weights
     options = recipe.slow_momentum + 2 * (recipe.outer_lr is not None) + 2 * moments * recipe.mix_moments
     return moments + exchange + options

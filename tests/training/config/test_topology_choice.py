@@ -190,7 +190,7 @@ def test_only_other_hosts_make_a_run_choose_again_until_the_user_pins_its_compre
     assert run_on("bbaa", tmp_path, again, 7) == ("matching", 64, 2)
     assert run_on("aacc", tmp_path, again, 7) == ("matching", 7, 2)
     assert run_on("abcdefgh" * 4, tmp_path, again, 16, keeps_learners=False) == ("doubling", 16, 4)
-    assert run_on("bcdefghi" * 4, tmp_path, again, 256) == ("matching", 256, 4)
+    assert run_on("bcdefghi" * 4, tmp_path, again, 256) == ("doubling", 256, 4)
     assert run_on("aabb", tmp_path, f"{again} --set compression=256", 7, keeps_learners=False) == ("matching", 256, 2)
     assert run_on("ccdd", tmp_path, again, 7) == ("matching", 256, 2)
 
