@@ -63,8 +63,8 @@ class Planner:
         """Change the plan, or send a report, if that is due."""
         if self._urgencies:
             self._codec.plan([self._urgencies[place] for place in self._places], weights)
-        rates = [group.get("lr") for group in self._optimizer.param_groups]
-        self._sizes.end_exchange([1 if rates[group] is None else rates[group] for group in self._groups])
+        rates = [1 if group.get("lr") is None else group["lr"] for group in self._optimizer.param_groups]
+        self._sizes.end_exchange([rates[group] for group in self._groups])
         self._reports.send(self._sizes)
 
     def state_dict(self) -> dict[str, Any]:

@@ -36,24 +36,24 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.codecs import classes, grids, share_order
-from horovod_dpsgd.gossip.codecs.chunks import PADDING, Chunks
+from horovod_dpsgd.gossip.codecs.chunks import Chunks
 from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES, Codec, Messages
 from horovod_dpsgd.gossip.codecs.extrapolation import Extrapolation, copy_past
 from horovod_dpsgd.gossip.codecs.grids import FINEST as FINEST
 from horovod_dpsgd.gossip.codecs.grids import distance_of, grid_of
+from horovod_dpsgd.gossip.codecs.message import LEVELS, Message, compare, dead_marks, packed, unpacked
 from horovod_dpsgd.gossip.codecs.movement import MASKED, Movement
 from horovod_dpsgd.gossip.codecs.runaway import RunawayCheck
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.topology import Topology, is_doubling
 
-LEVELS = 16  # of a code
 # Weights in a chunk. Short chunks rotate badly, and are only for tiny models
 MIN_LENGTH = 64
 MAX_LENGTH = 1024
@@ -62,29 +62,7 @@ CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
 MIN_SHARES = 3  # to extrapolate, which takes a copy of a share. The topology `doubling` always extrapolates
 LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
-# A weight counts as zero below DEAD_WEIGHT, but that limit is kept between these fractions of the grid. The fine grids
-# of a warm-up would otherwise lift dead weights above the limit of each next grid
-DEAD_WEIGHT = 5e-7
-DEAD_RANGE = 2**-12, 2**-4
-FINER_WITH_ZEROS = 0.75  # multiplies the scale: three bits gain more by less rounding than they lose by wrapping
-ROUNDING_VARIANCE = 1 / 6  # of k, from rounding both partners' weights
-SPARSE_VARIANCE = 1 / 4  # of k. Below it, the few k that are not 0 count the mean absolute difference in grid steps
-# The mean of (k / levels)^2 up to which no codes wrap around, and from which k is as good as uniform
-UNWRAPPED = 0.035
-UNIFORM = 0.075
 USUAL_MOVEMENT = 4  # times the squared distance, for a chunk whose grid is known, but not its movement
-
-
-class Message(NamedTuple):
-    """Views of a message, with a row for each chunk. A probe that is not finite marks a chunk that is left out."""
-
-    probes: Tensor
-    scales: Tensor
-    codes: Tensor
-    has_zeros: Tensor  # a copy of the lowest bit of each probe: 1 if the codes of the chunk mark its zeros
-
-    def to(self, device: torch.device) -> Message:
-        return Message(*(part.to(device, non_blocking=True) for part in self))
 
 
 class ModuloCodec(Codec):
@@ -187,11 +165,11 @@ class ModuloCodec(Codec):
     def distances(self) -> list[float]:
         """Each chunk counts by its own squared distance, so those that have not been exchanged are left out."""
         squares = (grids.measured_squares(self._scales) + self._movement.growth()).cpu().double().numpy()
-        sums = np.zeros((2, len(self._sizes)))
+        weighted, total = np.zeros((2, len(self._sizes)))
         for index, run in self.chunks.spans():
-            sums[:, index] += np.square(squares[run]).sum(), squares[run].sum()
-        means = np.divide(*sums, out=np.zeros(len(self._sizes)), where=(sums[1] > 0) & np.isfinite(sums[1]))
-        return [math.sqrt(mean) for mean in means]
+            weighted[index] += np.square(squares[run]).sum()
+            total[index] += squares[run].sum()
+        return [math.sqrt(a / b) if 0 < b < math.inf else 0.0 for a, b in zip(weighted, total, strict=True)]
 
     def expect(self, distances: Sequence[float]) -> None:
         squares = np.zeros((len(self.chunks), 1))
@@ -249,7 +227,7 @@ class ModuloCodec(Codec):
             measured = torch.cat([self._scales[run] for run in runs])
             exponents = message.scales.copy_(grids.widened(measured, self._movement.note(runs, values))) >> 2
             grid = grid_of(exponents)
-            message.codes.copy_(_packed(_dead_marks(values, grid)))
+            message.codes.copy_(packed(dead_marks(values, grid)))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
             # Not the wider scales: large updates must not raise the limit of their own prediction
             self._extrapolation.apply(exchange, rows, values, distance_of(measured))
@@ -259,7 +237,7 @@ class ModuloCodec(Codec):
             # Offsets of a third keep tiny weights away from a step of the grid. These two make all grids nested
             offsets = torch.where(exponents % 2 == 0, LEVELS / 3, 2 * LEVELS / 3)
             codes = values.div_(grid).add_(offsets).floor_().int().to(torch.uint8)
-            message.codes.add_(_packed(codes.bitwise_and_(LEVELS - 1 - has_zeros)))
+            message.codes.add_(packed(codes.bitwise_and_(LEVELS - 1 - has_zeros)))
             if out.device != self._signs.device:
                 torch._foreach_copy_(target[:3], message[:3])
         return out
@@ -273,10 +251,10 @@ class ModuloCodec(Codec):
             sizes = [run.stop - run.start for run in runs]
             for message, share in others:
                 received = self._parts(message, rows).to(self._signs.device)
-                difference, distance = _compare(_regridded(sent, received), _regridded(received, sent))
+                difference, distance = compare(sent, received)
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
                 zeros = sent.codes & received.codes & (0x11 * (sent.has_zeros & received.has_zeros))  # two codes a byte
-                difference.masked_fill_(_unpacked(zeros).view(torch.bool), 0)
+                difference.masked_fill_(unpacked(zeros).view(torch.bool), 0)
                 for run, of_run in zip(runs, difference.split(sizes), strict=True):
                     self.chunks.add(weights, run, of_run, share)
                     self._note_correction(upcoming, run, of_run, share)
@@ -320,13 +298,13 @@ class ModuloCodec(Codec):
     def _runs(self, exchange: int) -> list[slice]:
         """Return the chunks of an exchange in the order of its message: one or two runs from each class."""
         if self._position is not None:
-            return _wrapped(self._position, self._count, 0, len(self.chunks))
+            return share_order.wrapped(self._position, self._count, 0, len(self.chunks))
         order = share_order.interleaved if self._is_interleaved else share_order.by_period
         runs = []
         offset = 0
         for each in self._classes:
             first = order(each.chunks, each.sent, self._topology.graph.period, exchange)
-            runs += _wrapped(first, each.sent, offset, each.chunks)
+            runs += share_order.wrapped(first, each.sent, offset, each.chunks)
             offset += each.chunks
         return runs
 
@@ -344,7 +322,7 @@ class ModuloCodec(Codec):
             count = min(self._count - row, self.chunks.at_once)
             if (is_large_part or self._count != self._full_count) and not self._signs.is_cpu:
                 count = 2 ** int(math.log2(min(count, self.chunks.at_once // 4 or 1)))
-            batch, runs = _split_runs(runs, count)
+            batch, runs = share_order.split(runs, count)
             yield batch, slice(row, row + count)
             row += count
 
@@ -392,82 +370,6 @@ class ModuloCodec(Codec):
 def _stride(interval: float) -> int:
     """Return the stride with which each share is spread over all tensors. An even one might stay in one column."""
     return min(MAX_STRIDE, round(interval) | 1)
-
-
-def _wrapped(first: int, count: int, offset: int, chunks: int) -> list[slice]:
-    """Return `count` of the `chunks` that follow `offset`, from their `first` on. They wrap around at the last."""
-    first %= chunks
-    at_end = min(count, chunks - first)
-    runs = [slice(offset + first, offset + first + at_end), slice(offset, offset + count - at_end)]
-    return runs if at_end < count else runs[:1]
-
-
-def _split_runs(runs: list[slice], count: int) -> tuple[list[slice], list[slice]]:
-    """Return the runs of the first `count` chunks, and those of the others."""
-    first = []
-    others = []
-    for run in runs:
-        middle = min(run.stop, run.start + count)
-        count -= middle - run.start
-        if run.start < middle:
-            first.append(slice(run.start, middle))
-        if middle < run.stop:
-            others.append(slice(middle, run.stop))
-    return first, others
-
-
-def _dead_marks(values: Tensor, grid: Tensor) -> Tensor:
-    """Return a byte for each weight: 1 if it is so far below the grid that it counts as zero, and else 0."""
-    least, most = DEAD_RANGE
-    limit = torch.maximum(least * grid, (most * grid).clamp_(max=DEAD_WEIGHT))
-    # In floats, which a CPU compares several times as fast as it makes booleans
-    sizes = (values - PADDING).abs_()
-    torch.threshold_(sizes, 0, math.inf)  # padding is not dead
-    return sizes.lt_(limit).to(torch.uint8)
-
-
-def _regridded(message: Message, other: Message) -> Message:
-    """Put the chunks that hold only zeros on the other's grid, since their codes are known on any.
-
-    Their own grid has shrunk while nobody trained them, and would not reach the first learner that does.
-    """
-    is_zero = (message.codes & 0x11).amin(1, keepdim=True) == 0x11
-    of_zeros = 0x55 + 0x66 * (other.scales >> 2 & 1)  # twice the offset of that grid, with the mark of a zero
-    scales = other.scales.where(is_zero, message.scales)
-    codes = of_zeros.where(is_zero, message.codes)
-    return message._replace(scales=scales, codes=codes)
-
-
-def _compare(own: Message, other: Message) -> tuple[Tensor, Tensor]:
-    """Return the estimate of y' - y, and the distance that each chunk's grid should suit: NaN if it is left out."""
-    coarser = torch.maximum(*((message.scales >> 2) + message.has_zeros for message in (own, other)))
-    own_shift, other_shift = ((coarser - (message.scales >> 2)).clamp_(max=3) for message in (own, other))
-    levels = LEVELS >> torch.maximum(own_shift, other_shift)
-    codes = (_unpacked(other.codes) >> other_shift).sub_(_unpacked(own.codes) >> own_shift)
-    steps = codes.add_(levels // 2).bitwise_and_(levels - 1).float().sub_(levels // 2)
-    variance = steps.square().mean(1, keepdim=True)
-    wrapping = torch.where(levels > 2, variance / levels.float().square(), UNIFORM)
-    probe = (other.probes - own.probes).abs_()
-    above_noise = (1 - ROUNDING_VARIANCE / variance).clamp_(min=0)
-    unwrapped = ((UNIFORM - wrapping) / (UNIFORM - UNWRAPPED)).clamp_(0, 1)
-    factor = torch.where(probe < math.inf, above_noise * unwrapped * grid_of(coarser), 0)
-    steps.masked_fill_(steps == levels / -2, 0)  # half the way round has no sign
-
-    if_sparse = variance.clamp(max=SPARSE_VARIANCE).mul_(math.sqrt(math.pi / 2))
-    distance = torch.maximum((variance - ROUNDING_VARIANCE).clamp_(min=0).sqrt_(), if_sparse) * grid_of(coarser)
-    # Codes that have wrapped around only give a lower bound. The probe gives the magnitude, as after a load. Twice
-    # that keeps up with a distance that is still growing, as in a warm-up
-    has_wrapped = wrapping > 0.8 * UNIFORM
-    distance = torch.where(has_wrapped, 2 * torch.maximum(distance, probe), torch.maximum(distance, probe / 4))
-    return steps.mul_(factor), distance * FINER_WITH_ZEROS ** (own.has_zeros | other.has_zeros)
-
-
-def _packed(codes: Tensor) -> Tensor:
-    return torch.add(*codes.chunk(2, dim=1), alpha=LEVELS)
-
-
-def _unpacked(codes: Tensor) -> Tensor:
-    return torch.cat([codes & (LEVELS - 1), codes >> 4], dim=1)
 
 
 def _fourier(rows: Tensor, inverse: bool = False) -> Tensor:

@@ -28,3 +28,25 @@ def interleaved(chunks: int, share: int, period: int, exchange: int) -> int:
     interval = min(allowed, key=lambda steps: abs(steps - shares))
     laps = pow(-interval, -1, period)
     return exchange * (share + laps * chunks) // period % chunks
+
+
+def wrapped(first: int, count: int, offset: int, chunks: int) -> list[slice]:
+    """Return `count` of the `chunks` that follow `offset`, from their `first` on. They wrap around at the last."""
+    first %= chunks
+    at_end = min(count, chunks - first)
+    runs = [slice(offset + first, offset + first + at_end), slice(offset, offset + count - at_end)]
+    return runs if at_end < count else runs[:1]
+
+
+def split(runs: list[slice], count: int) -> tuple[list[slice], list[slice]]:
+    """Return the runs of the first `count` chunks, and those of the others."""
+    first = []
+    others = []
+    for run in runs:
+        middle = min(run.stop, run.start + count)
+        count -= middle - run.start
+        if run.start < middle:
+            first.append(slice(run.start, middle))
+        if middle < run.stop:
+            others.append(slice(middle, run.stop))
+    return first, others
