@@ -39,6 +39,6 @@ def fit(state: RunState, algorithm: DPSGD, step_seconds: float, is_warmed_up: bo
     )
     if learners.size > 2 and compression >= RISKY_COMPRESSION:
         state.log.say(
-            f"warning: with so much compression, {learners.size} learners can end at a far higher loss than SSGD: use "
+            f"warning: with so much compression, {learners.size} learners can need far more steps than SSGD: use "
             "a larger --batch-size, which gives the link more time, or --set compression=16 and wait for the link"
         )

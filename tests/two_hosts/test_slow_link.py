@@ -80,7 +80,7 @@ def test_a_run_chooses_again_when_it_gets_more_hosts_and_then_resumes_exactly(tr
 def test_three_hosts_on_a_very_slow_link_take_random_partners_and_are_warned(train, soak):
     measured = train("measured", "--batch-size 12", "FITS=64", hosts=3)
     assert measured["topology"] == "matching of 2 ranks each"
-    assert "3 learners can end at a far higher loss" in measured["output"]
+    assert "3 learners can need far more steps" in measured["output"]
     if soak:
         assert outcome(measured) == outcome(train("pinned", "--batch-size 12 --set compression=64", hosts=3))
 

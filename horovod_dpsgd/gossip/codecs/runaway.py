@@ -40,6 +40,7 @@ class RunawayCheck:
                 self._usual = math.inf
                 log.warning(
                     "learners are moving apart: with compression, some weights differ by %.2g between partners, "
-                    "instead of at most %.2g. Lower the learning rate or the value of compression", distance, usual,
+                    "instead of at most %.2g. Lower the value of compression, or with SGD the learning rate",
+                    distance, usual,
                 )  # fmt: skip
         self._readback = Readback(torch.cat([distance_of(scales.amax(0, keepdim=True)), probes]))
