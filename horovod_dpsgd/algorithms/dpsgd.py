@@ -66,7 +66,8 @@ class DPSGD(Decentralized):
             self._link_hint = SlowLinkHint(self.counterparts, shares_link=self.replica.size > 1)
 
     def _make_exchange_of_part(self) -> None:
-        is_planned = all(self.learners.fixed_group.gather(self._could_plan() and not self.keeps_even_shares))
+        self._may_plan = all(self.learners.fixed_group.gather(self._suits_a_plan()))
+        is_planned = self._may_plan and not self.keeps_even_shares
         self.part, self._origins = self.replica.own_part(self.parameters, is_striped=is_planned)
         self.exchange = self.make_exchange()
         self._planner = None
@@ -76,7 +77,7 @@ class DPSGD(Decentralized):
             codec = cast(ModuloCodec, self.exchange.codec)
             self._planner = Planner(codec, self.counterparts, self.optimizer, parameters, self._groups_of(parameters))
 
-    def _could_plan(self) -> bool:
+    def _suits_a_plan(self) -> bool:
         """The learners of an elastic job cannot wait for a plan, and SGD's drift grows with the gradient by itself."""
         is_fixed_group = not isinstance(self.counterparts, ElasticLearners) and self.counterparts.size > 1
         return bool(is_fixed_group and self.settings.compression_ratio and self.rescaler.traits.is_like_adam)
@@ -282,12 +283,9 @@ class DPSGD(Decentralized):
 
     def choose_shares(self, are_even: bool) -> None:
         """Set `keeps_even_shares`, as a loaded state asks. Collective, after the exchange has been restarted."""
-        if not self._could_plan():
-            self.keeps_even_shares = are_even
-            return
-        are_even = any(self.learners.gather(are_even))
-        if are_even != self.keeps_even_shares:
-            self.keeps_even_shares = are_even
+        were_even = self.keeps_even_shares
+        self.keeps_even_shares = any(self.learners.gather(are_even)) if self._may_plan else are_even
+        if self._may_plan and self.keeps_even_shares != were_even:
             self.exchange.postpone()
             self._close_exchange()
             self._open_exchange()
