@@ -68,7 +68,7 @@ class DPSGD(Decentralized):
     def _make_exchange_of_part(self) -> None:
         self._may_plan = all(self.learners.fixed_group.gather(self._suits_a_plan()))
         is_planned = self._may_plan and not self.keeps_even_shares
-        self.part, self._origins = self.replica.own_part(self.parameters, is_striped=is_planned)
+        self.part, self._origins = self.replica.own_part(self.parameters, is_spread=is_planned)
         self.exchange = self.make_exchange()
         self._planner = None
         if is_planned:

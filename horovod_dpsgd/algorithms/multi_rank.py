@@ -32,8 +32,7 @@ from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, checksum
 from horovod_dpsgd.pytorch import process_groups, timeline
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 
-STRIPES = 32  # in a row. Up to compression=256 a message then holds a whole stripe. Each costs a few calls in a step
-MIN_STRIPE = 256  # weights
+PIECES_PER_ROW = 16  # at least, if rows are spread. Up to compression=128 a rank's message then holds a whole piece
 
 _gradients: dict[object, LearnerGradients] = {}  # all optimizers of a learner share one
 
@@ -85,23 +84,23 @@ class Replicated(Replica):
 
     # The weights
 
-    def own_part(self, parameters: FlatParameters, is_striped: bool = False) -> tuple[FlatParameters, list[Tensor]]:
+    def own_part(self, parameters: FlatParameters, is_spread: bool = False) -> tuple[FlatParameters, list[Tensor]]:
         """Cut the weights into an equal row for each rank. The part consists of views of this rank's row.
 
-        A row is one stretch of the weights, or stripes from all over the model. With stripes, the layers that need most
-        of a compressed message get the bytes of all ranks, although each rank's message has a fixed size.
+        A row is one stretch of the weights, or is spread over the whole model. In the second case the layers that need
+        most of a compressed message get the bytes of all ranks, although each rank's message has a fixed size.
         """
         self._parameters = parameters
         alignment = ALIGNMENT // parameters.dtype.itemsize  # in elements
-        stripes = max(1, min(STRIPES, parameters.numel // (self.size * MIN_STRIPE))) if is_striped else 1
-        stripe_length = math.ceil(parameters.numel / (self.size * stripes * alignment)) * alignment
-        self._cuts = _cut_into_rows(parameters, self.size, stripe_length)
+        row_length = math.ceil(parameters.numel / (self.size * alignment)) * alignment
+        cut = _deal_into_rows if is_spread else _cut_into_rows
+        self._cuts = cut(parameters, self.size, row_length)
         self._find_memory()
 
         self._pieces: list[Tensor] = self._rows[self.rank]
         origins = [parameters.parameters[index] for index, _ in self._cuts[self.rank]]
         if not self._pieces:  # a tiny model may leave nothing for this rank
-            self._pieces = [torch.zeros(stripe_length, dtype=parameters.dtype, device=parameters.device)]
+            self._pieces = [torch.zeros(row_length, dtype=parameters.dtype, device=parameters.device)]
             origins = parameters.parameters[:1]
         return FlatParameters(nn.Module(), self._pieces), origins
 
@@ -226,19 +225,32 @@ class Replicated(Replica):
             raise ModelError("the ranks of a learner have loaded different weights: place ranks on hosts as before")
 
 
-def _cut_into_rows(parameters: FlatParameters, rows: int, stripe_length: int) -> list[list[tuple[int, slice]]]:
-    """Return the pieces of each row: the index of a parameter, and a slice of its elements in memory order.
-
-    The rows take the stripes in turn. Each round begins with another row, or one could get the same part of each layer.
-    """
+def _cut_into_rows(parameters: FlatParameters, rows: int, row_length: int) -> list[list[tuple[int, slice]]]:
+    """Return the pieces of each row: the index of a parameter, and a slice of its elements in memory order."""
     cuts: list[list[tuple[int, slice]]] = [[] for _ in range(rows)]
     for index, (p, offset) in enumerate(zip(parameters.parameters, parameters.offsets, strict=True)):
-        first_stripe = offset // stripe_length
-        end_stripe = math.ceil((offset + p.numel()) / stripe_length)
-        for stripe in range(first_stripe, end_stripe):
-            start = stripe * stripe_length - offset  # negative if the parameter begins inside this stripe
-            row = (stripe + stripe // rows) % rows
-            cuts[row].append((index, slice(max(0, start), start + stripe_length)))
+        first_row = offset // row_length
+        end_row = math.ceil((offset + p.numel()) / row_length)
+        for row in range(first_row, end_row):
+            start = row * row_length - offset  # negative if the parameter begins inside this row
+            cuts[row].append((index, slice(max(0, start), start + row_length)))
+    return cuts
+
+
+def _deal_into_rows(parameters: FlatParameters, rows: int, row_length: int) -> list[list[tuple[int, slice]]]:
+    """Like `_cut_into_rows`, but each next piece goes to the row that is shortest so far.
+
+    Only large parameters are cut, since each piece costs a GPU some launches in every step.
+    """
+    longest = math.ceil(row_length / PIECES_PER_ROW)
+    cuts: list[list[tuple[int, slice]]] = [[] for _ in range(rows)]
+    lengths = [0] * rows
+    for index, p in enumerate(parameters.parameters):
+        for start in range(0, p.numel(), longest):
+            stop = min(start + longest, p.numel())
+            row = lengths.index(min(lengths))
+            cuts[row].append((index, slice(start, stop)))
+            lengths[row] += stop - start
     return cuts
 
 

@@ -37,7 +37,7 @@ class Planner:
         self._codec = codec
         self._learners = learners
         self._optimizer = optimizer
-        group_of = dict(zip(parameters, groups, strict=True))  # several stripes may lie in one parameter
+        group_of = dict(zip(parameters, groups, strict=True))  # several pieces may lie in one parameter
         self._parameters = list(group_of)
         self._groups = list(group_of.values())
         places = {p: place for place, p in enumerate(self._parameters)}

@@ -62,11 +62,11 @@ class Replica:
 
     # The weights
 
-    def own_part(self, parameters: FlatParameters, is_striped: bool = False) -> tuple[FlatParameters, list[Tensor]]:
+    def own_part(self, parameters: FlatParameters, is_spread: bool = False) -> tuple[FlatParameters, list[Tensor]]:
         """Return what this rank exchanges, and for each of these tensors the parameter that it is a part of.
 
         Args:
-            is_striped: Whether each rank's part must be spread over the whole model, as shards are.
+            is_spread: Whether each rank's part must be spread over the whole model, as shards are.
         """
         return parameters, parameters.parameters
 
