@@ -5,8 +5,9 @@ warm-up. But partners cannot be much further apart than they have moved. So if a
 moves by u, the squared distance may have grown by 2 (m^2 - u^2). That is an upper limit: partners also move alike.
 """
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -17,8 +18,28 @@ FORGETTING = 1 / 2  # of the usual squared movement in an exchange, which is as 
 MASKED = -1e9  # and below: attention masks, which would swamp the other weights of their chunk
 
 
+class Columns(NamedTuple):
+    """Views of some rows of `Movement`'s table. Movements are mean squares over a chunk's weights.
+
+    Attributes:
+        first: The sketch of the weights at the last exchange.
+        latest: The one at the last message, which may not have been answered.
+        assumed: The movement before `first` that no exchange has seen.
+        usual: The movement between two exchanges.
+    """
+
+    first: Tensor
+    latest: Tensor
+    assumed: Tensor
+    usual: Tensor
+
+    @classmethod
+    def of(cls, rows: Tensor) -> "Columns":
+        return cls(*rows.split([SKETCH, SKETCH, 1, 1], dim=1))
+
+
 class Movement:
-    """Each tensor has a row for each chunk, and movements are mean squares over its weights.
+    """Follows all chunks of a codec.
 
     Args:
         chunks: The number of chunks.
@@ -31,47 +52,56 @@ class Movement:
     def __init__(self, chunks: int, signs: Tensor) -> None:
         self._signs = signs
         # One tensor, so that a GPU needs few launches. It is made on the host, so that any stream may use it at once
-        self._table = torch.zeros(chunks, SKETCH + 2, dtype=torch.float32, device="cpu").to(signs.device)
+        self._table = torch.zeros(chunks, 2 * SKETCH + 2, dtype=torch.float32, device="cpu").to(signs.device)
         self.is_started = False
 
     def start(self, run: slice, values: Tensor) -> None:
         """Measure the movement of these chunks from their present `values`."""
-        sketch, _, _ = _columns(self._table[run])
-        sketch.copy_(self._sketch(values))
+        columns = Columns.of(self._table[run])
+        columns.first.copy_(self._sketch(values))
+        columns.latest.copy_(columns.first)
         self.is_started = True
 
     def note(self, runs: Sequence[slice], values: Tensor) -> Tensor:
         """Note the present values of these chunks, and return by how much their squared distance may have grown.
 
-        A second call with the same values changes nothing, so a resumed learner repeats its message exactly.
+        The result does not depend on earlier calls, so a resumed learner repeats its message exactly.
         """
-        stored = [self._table[run] for run in runs]
-        rows = torch.cat(stored)
-        last, moved, _ = _columns(rows)
-        sketch = self._sketch(values)
-        moved += (sketch - last).square_().sum(1, keepdim=True).nan_to_num_(0, 0) / len(self._signs)
-        last.copy_(sketch)
-        torch._foreach_copy_(stored, rows.split(list(map(len, stored))))
-        return _growth(rows)
+        with self._changing(runs) as columns:
+            columns.latest.copy_(self._sketch(values))
+        return self._growth(columns)
 
     def end_interval(self, runs: Sequence[slice]) -> None:
         """Note that an exchange has measured the distance of these chunks."""
-        stored = [self._table[run] for run in runs]
-        rows = torch.cat(stored)
-        _, moved, usual = _columns(rows)
-        torch.maximum(moved, FORGETTING * usual, out=usual)
-        moved.zero_()
-        torch._foreach_copy_(stored, rows.split(list(map(len, stored))))
+        with self._changing(runs) as columns:
+            torch.maximum(self._moved(columns), FORGETTING * columns.usual, out=columns.usual)
+            columns.first.copy_(columns.latest)
+            columns.assumed.zero_()
 
     def growth(self) -> Tensor:
         """Return the result of `note` for all chunks, as they were last seen."""
-        return _growth(self._table)
+        return self._growth(Columns.of(self._table))
 
     def assume(self, growth: Tensor | float, usual: Tensor | float) -> None:
-        """Replace what is known of all chunks by a guess of their `growth`, and of their usual movement."""
-        _, moved, stored_usual = _columns(self._table)
-        moved[:] = growth / 2
-        stored_usual[:] = usual
+        """Take a guess of how the squared distances have grown before `start`, and of the usual movement."""
+        columns = Columns.of(self._table)
+        columns.assumed[:] = growth / 2
+        columns.usual[:] = usual
+
+    @contextmanager
+    def _changing(self, runs: Sequence[slice]) -> Iterator[Columns]:
+        """Yield a copy of the rows of these chunks, and store it afterwards."""
+        stored = [self._table[run] for run in runs]
+        rows = torch.cat(stored)
+        yield Columns.of(rows)
+        torch._foreach_copy_(stored, rows.split(list(map(len, stored))))
+
+    def _moved(self, columns: Columns) -> Tensor:
+        sums = (columns.latest - columns.first).square_().sum(1, keepdim=True).nan_to_num_(0, 0)
+        return sums.div_(len(self._signs)).add_(columns.assumed)
+
+    def _growth(self, columns: Columns) -> Tensor:
+        return self._moved(columns).sub_(columns.usual, alpha=TOLERANCE).clamp_(min=0).mul_(2)
 
     def _sketch(self, values: Tensor) -> Tensor:
         """Return a random projection, which unlike a sample also finds the few rows that a table has trained."""
@@ -84,13 +114,3 @@ class Movement:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._table.copy_(state["movement"])
         self.is_started = True
-
-
-def _columns(rows: Tensor) -> tuple[Tensor, Tensor, Tensor]:
-    """Return views of the weights' last sketch, their movement since the last exchange, and the usual one."""
-    return rows[:, :SKETCH], rows[:, SKETCH : SKETCH + 1], rows[:, SKETCH + 1 :]
-
-
-def _growth(rows: Tensor) -> Tensor:
-    _, moved, usual = _columns(rows)
-    return moved.sub(usual, alpha=TOLERANCE).clamp_(min=0).mul_(2)
