@@ -270,10 +270,13 @@ class Decentralized(Adaptable):
 
     def take_new_parameters(self) -> bool:
         """As in `Adaptable`. A new codec takes over how far the learners are apart in the old parameters."""
-        known = dict(zip(self._origins, self._coding.distances(), strict=False))
-        # Other ranks of this learner have exchanged the rest
-        of_old = dict.fromkeys(self.parameters.parameters, median(known.values() or [0])) | known
+        old_coding = self._coding
+        old_origins = self._origins
+        old_parameters = self.parameters.parameters
         keeps_weights = super().take_new_parameters()
+        known = dict(zip(old_origins, old_coding.distances(), strict=False))
+        # Other ranks of this learner have exchanged the rest
+        of_old = dict.fromkeys(old_parameters, median(known.values() or [0])) | known
         self._coding.expect([of_old.get(p, 0) for p in self._origins])
         return keeps_weights
 

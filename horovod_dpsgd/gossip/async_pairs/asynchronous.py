@@ -191,7 +191,7 @@ class PairAveraging(PairProtocol[int]):
         return f"{self._here()}: no answer from learner {' or '.join(map(str, {*self._requests, *self._probes}))}"
 
     def _encode(self, header: Header) -> Sent:
-        codec = self.coding.codec(header["coding"])
+        codec = self.coding.encoder(header["coding"])
         weights = self.parameters.views(self.shared)
         own = codec.encode(header["number"], weights, torch.zeros(codec.numel, dtype=codec.dtype, device="cpu"))
 

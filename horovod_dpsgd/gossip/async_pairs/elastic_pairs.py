@@ -102,7 +102,9 @@ class ElasticPairs:
         return self._links.skipped if self._links else 0
 
     def _encode_own(self, header: Header) -> Sent | None:
-        return self._weights.encode(self.coding.codec(header["coding"]), header["number"])
+        with self._weights.coding_paused():
+            codec = self.coding.encoder(header["coding"])
+        return self._weights.encode(codec, header["number"])
 
     def _on_leader(self, work: Callable[[PairLinks], None]) -> None:
         self._leader.call(lambda _: work(cast(PairLinks, self._links)))
@@ -112,7 +114,7 @@ class ElasticPairs:
         if not self._is_continuing:
             self._on_leader(PairLinks.restart)
             self._weights.restart()
-            with self._weights.coding_paused():
+            with self._weights.corrected():
                 self.coding.start(self.parameters.parameters)
             self.step = step
 

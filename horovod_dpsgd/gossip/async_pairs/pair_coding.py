@@ -126,9 +126,9 @@ class PairCoding:
         rank: int,
         ranks: int = 1,
     ) -> None:
-        self._make_codec = make_codec
-        self._latest = make_codec()  # the one that was used last
-        self._codecs: defaultdict[int, Codec] = defaultdict(self._new_codec, {UNMEASURED: self._latest})
+        self._codecs: defaultdict[int, Codec] = defaultdict(make_codec)
+        self._used_tiers = {UNMEASURED}
+        self._latest = self._codecs[UNMEASURED]  # the codec that was used last
         self._copies = {EXACT: CopyCodec(parameters), ROUNDED: CopyCodec(parameters, is_rounded=True)}
         self.is_auto = is_auto
         self._topology = topology
@@ -146,16 +146,10 @@ class PairCoding:
         self.urgent_passes = 0.0
         self.round: int | None = None
 
-    def _new_codec(self) -> Codec:
-        """Return the codec of a new tier, whose first grids are those of the last exchange."""
-        codec = self._make_codec()
-        codec.load_state_dict(self._latest.state_dict())
-        return codec
-
     def start(self, weights: list[Tensor]) -> None:
         """See `Codec.start`."""
-        for codec in self._codecs.copy().values():
-            codec.start(weights)
+        for tier in self._used_tiers:
+            self._codecs[tier].start(weights)
 
     def distances(self) -> list[float]:
         """See `Codec.distances`."""
@@ -163,8 +157,8 @@ class PairCoding:
 
     def expect(self, distances: Sequence[float]) -> None:
         """See `Codec.expect`."""
-        for codec in self._codecs.copy().values():
-            codec.expect(distances)
+        for tier in self._used_tiers:
+            self._codecs[tier].expect(distances)
 
     def note_step(self) -> None:
         before = self._stepped_at
@@ -217,14 +211,14 @@ class PairCoding:
 
     def state_dict(self) -> dict[int, Any]:
         """Return the grids of each tier, for a learner that joins. It measures the movement of its own weights."""
-        states = {tier: codec.state_dict() for tier, codec in self._codecs.copy().items()}
+        states = {tier: self._codecs[tier].state_dict() for tier in sorted(self._used_tiers)}
         for state in states.values():
             state.pop("movement", None)
         return states
 
     def load_state_dict(self, state: dict[int, Any]) -> None:
         for tier, of_codec in state.items():
-            self._codecs[tier].load_state_dict(of_codec)
+            self._use(tier).load_state_dict(of_codec)
 
     def _of_round(self, number: int) -> dict[str, Any]:
         """Return the share that all pairs with a fast link average in this round, as in a synchronous job."""
@@ -262,5 +256,20 @@ class PairCoding:
         is_valid = kind == SHARE and UNMEASURED <= tier <= MAX_TIER and 0 <= position <= 1 and 0 < fraction <= 1
         if not (is_valid and isinstance(codec := self._codecs[tier], ModuloCodec)):
             raise Malformed("a message has no valid 'coding'")
-        self._latest = codec
         return codec.part(position, fraction)
+
+    def encoder(self, coding: dict[str, Any]) -> Codec:
+        """Like `codec`, for a message that is encoded next. No other thread may use the codecs meanwhile."""
+        codec = self.codec(coding)
+        if not codec.is_whole:
+            self._use(coding["tier"])
+        return codec
+
+    def _use(self, tier: int) -> Codec:
+        """Return a tier's codec. Its first grids are those of the codec that was used last."""
+        codec = self._codecs[tier]
+        if tier not in self._used_tiers:
+            self._used_tiers.add(tier)
+            codec.load_state_dict(self._latest.state_dict())
+        self._latest = codec
+        return codec

@@ -142,7 +142,7 @@ class PendingWeights:
 
     @contextmanager
     def coding_paused(self) -> Iterator[None]:
-        """Inside the block the training thread may use the codecs."""
+        """Inside the block only this thread uses the codecs."""
         with self._lock, self._coding():
             yield
 
