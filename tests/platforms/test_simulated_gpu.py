@@ -91,8 +91,9 @@ def test_of_a_host_as_one_learner_only_the_compressed_messages_reach_host_memory
     cost = json.loads(done.stdout)
     assert cost["sent"] == pytest.approx(1 / 16, rel=0.05), cost
     assert cost["to_host"] < 1 / 8, cost  # with the rescaler's statistics, which are large beside such small tensors
-    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 500, cost
-    assert cost["waits"] + cost["polls"] <= 4.25, cost  # the rescaler reads its statistics in one of the four steps
+    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 600, cost
+    # The rescaler and the planner each read their statistics in one of the four steps
+    assert cost["waits"] + cost["polls"] <= 4.5, cost
 
 
 def test_the_training_loop_all_reduces_during_the_backward_pass_with_the_result_of_cpus(mpirun, tmp_path):

@@ -7,12 +7,15 @@ URGENT = 2  # tensors, of 24
 
 
 class UnlikeTensors(nn.ParameterList):
+    __call__ = nn.Module.__call__
+
     def __init__(self):
         numbers = torch.Generator().manual_seed(0)
         super().__init__(0.1 * torch.randn(40, 50, generator=numbers, dtype=torch.float32) for _ in range(24))
         self.urgent = range(URGENT)
 
-    def loss(self, step, rank):
+    def forward(self, step, rank):
+        """Returns the loss."""
         numbers = torch.Generator().manual_seed(1000 * step + rank)
         noise = torch.randn(len(self), 40, 50, generator=numbers, dtype=torch.float32)
         noise[self.urgent] *= 100
@@ -21,7 +24,7 @@ class UnlikeTensors(nn.ParameterList):
     def train_steps(self, optimizer, steps, rank):
         for step in steps:
             optimizer.zero_grad()
-            self.loss(step, rank).backward()
+            self(step, rank).backward()
             optimizer.step()
 
     def table(self):

@@ -77,9 +77,9 @@ def test_a_run_chooses_again_when_it_gets_more_hosts_and_then_resumes_exactly(tr
     assert outcome(resumed) == outcome(grown)
 
 
-def test_three_hosts_on_a_very_slow_link_take_random_partners_and_are_warned(train, soak):
+def test_three_hosts_on_a_very_slow_link_take_doubling_and_are_warned(train, soak):
     measured = train("measured", "--batch-size 12", "FITS=64", hosts=3)
-    assert measured["topology"] == "matching of 2 ranks each"
+    assert measured["topology"] == "doubling of 2 ranks each"
     assert "3 learners can need far more steps" in measured["output"]
     if soak:
         assert outcome(measured) == outcome(train("pinned", "--batch-size 12 --set compression=64", hosts=3))

@@ -24,6 +24,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import topology
 from tests.support.forms import IS_LONG
+from tests.support.unlike_tensors import URGENT, UnlikeTensors
 
 REPLICAS, STEPS = 2, 4
 LAYERS = 2 if IS_LONG else 1
@@ -169,6 +170,16 @@ for _ in range(30):
 assert optimizer.consensus_distance() < 0.25 * distance
 with optimizer.averaged():
     torch.testing.assert_close(whole(model), mean, rtol=0, atol=1e-6)
+optimizer.close()
+
+# With Adam, the shards of the tensors with large gradients get more of the bytes
+model = UnlikeTensors()
+fully_shard(model, mesh=mesh["shard"])
+inner = torch.optim.AdamW(model.parameters())
+optimizer = dpsgd.DecentralizedOptimizer(inner, model, mesh=mesh["replicate"], compression=64, rescale_updates=False)
+model.train_steps(optimizer, range(3), rank)
+urgencies = optimizer.algorithm.exchange.codec.urgencies
+assert min(urgencies[:URGENT]) > 30 * max(urgencies[URGENT:])
 optimizer.close()
 
 # A learning rate that is a tensor is still the script's own after the first broadcast, and after a state is loaded

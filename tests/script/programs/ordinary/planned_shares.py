@@ -96,7 +96,7 @@ def check_a_learner_that_skips_the_step_of_a_report_or_of_a_plan_gets_the_plan()
     model, optimizer = started(stall_timeout=20)
     for step in range(6):
         optimizer.zero_grad()
-        model.loss(step, RANK).backward()
+        model(step, RANK).backward()
         torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
         if RANK != 1 or step not in (3, 4):
             optimizer.step()
