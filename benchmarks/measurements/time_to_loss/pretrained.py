@@ -67,6 +67,12 @@ class Run:
         ranks = {"ssgd": 1, "powersgd": 2}.get(name, hosts)
         return cls(model, method, ranks, seed, EXPERIMENTS[model].lr, EXPERIMENTS[model].steps)
 
+    def launcher(self) -> list[str]:
+        """Return the command that starts Python on each rank. PowerSGD is an option of DDP, and so needs torchrun."""
+        if self.method.startswith("powersgd"):
+            return [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={self.ranks}"]
+        return [*mpirun(self.ranks), sys.executable]
+
     def keys(self) -> list[str]:
         """Return the keys of the recipe that choose the method."""
         name, _, number = self.method.partition("-")
@@ -84,8 +90,7 @@ def train(run: Run, data: Path) -> Row:
     experiment = EXPERIMENTS[run.model]
     keys = [*experiment.keys, *run.keys(), "eval_own=false", "checkpoint_at_end=false", "checkpoint_minutes=0"]
     keys += [f"seed={run.seed}", f"lr={run.lr:f}", f"max_steps={run.steps}", f"warmup={run.steps // 10}"]
-    command = [*mpirun(run.ranks), sys.executable, "-m", f"benchmarks.{experiment.domain}.train"]
-    command += ["--recipe", experiment.recipe]
+    command = [*run.launcher(), "-m", f"benchmarks.{experiment.domain}.train", "--recipe", experiment.recipe]
     for key in keys:
         command += ["--set", key]
     with tempfile.TemporaryDirectory() as folder:
