@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 LEAST_RATE = 1 / 4  # of the even one, since a tensor may become urgent before the next plan
-CHUNKS_PER_CLASS = 3  # in a message, on average. With fewer, rounding to whole chunks would decide the rates
+CHUNKS_PER_CLASS = 8  # in a message, on average. With fewer, rounding to whole chunks costs more than a plan gains
 BISECTIONS = 40
 
 
