@@ -26,7 +26,9 @@ def test_no_tensor_is_sent_twice_and_none_less_than_a_quarter_as_often_as_with_e
     assert rates(sizes, 1000, [1e9, 1, 0]) == pytest.approx([1, 775 / 3900, 1 / 32], rel=0.01)
 
 
-@pytest.mark.parametrize(("count", "urgencies"), [(30, None), (30, [0, 0]), (30, [3, 3]), (200, [1, 99]), (2, [1, 99])])
+@pytest.mark.parametrize(
+    ("count", "urgencies"), [(30, None), (30, [0, 0]), (30, [3, 3]), (200, [1, 99]), (15, [1, 99])]
+)
 def test_shares_are_even_without_a_difference_or_with_a_message_that_holds_all_or_too_little(count, urgencies):
     (only,) = divide([100 * LENGTH] * 2, [0, 0], LENGTH, count, urgencies)
     assert only == ([[0, 1]], 200, count)

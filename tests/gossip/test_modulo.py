@@ -3,6 +3,7 @@
 import copy
 import itertools
 import math
+from unittest import mock
 
 import pytest
 import torch
@@ -37,6 +38,7 @@ class Job:
         for codec, own in zip(self.codecs, self.weights, strict=True):
             codec.start(own)
 
+    @mock.patch("horovod_dpsgd.gossip.codecs.classes.CHUNKS_PER_CLASS", 3)  # these models are tiny
     def plan(self, urgencies):
         for codec, own in zip(self.codecs, self.weights, strict=True):
             codec.plan(urgencies, own)

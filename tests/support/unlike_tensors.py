@@ -4,6 +4,7 @@ import torch
 from torch import nn
 
 URGENT = 2  # tensors, of 24
+SHAPE = 80, 100  # so that a message of compression=64 has room for two classes
 
 
 class UnlikeTensors(nn.ParameterList):
@@ -11,13 +12,13 @@ class UnlikeTensors(nn.ParameterList):
 
     def __init__(self):
         numbers = torch.Generator().manual_seed(0)
-        super().__init__(0.1 * torch.randn(40, 50, generator=numbers, dtype=torch.float32) for _ in range(24))
+        super().__init__(0.1 * torch.randn(*SHAPE, generator=numbers, dtype=torch.float32) for _ in range(24))
         self.urgent = range(URGENT)
 
     def forward(self, step, rank):
         """Returns the loss."""
         numbers = torch.Generator().manual_seed(1000 * step + rank)
-        noise = torch.randn(len(self), 40, 50, generator=numbers, dtype=torch.float32)
+        noise = torch.randn(len(self), *SHAPE, generator=numbers, dtype=torch.float32)
         noise[self.urgent] *= 100
         return (torch.stack(list(self)) * noise).sum()
 

@@ -205,6 +205,7 @@ def compressed():
     check(model, optimizer)
 
 
+@mock.patch("horovod_dpsgd.gossip.codecs.classes.CHUNKS_PER_CLASS", 3)
 def shared_budget():
     """The urgent tensors lie in the first half of the weights, and need the bytes of both ranks."""
     model = UnlikeTensors()

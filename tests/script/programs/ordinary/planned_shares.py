@@ -120,7 +120,7 @@ def check_an_unfrozen_layer_gets_its_share_and_the_others_are_averaged_at_once()
     model = UnlikeTensors()
     model.urgent = [0]
     model[0].requires_grad_(False)
-    model, optimizer = started(model, compression=48, topology="ring")
+    model, optimizer = started(model, compression=32, topology="ring")
     model.train_steps(optimizer, range(5), RANK)
     model[0].requires_grad_(True)
     expect_to_average_at_once(model, optimizer)
