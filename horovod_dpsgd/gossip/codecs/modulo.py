@@ -63,6 +63,8 @@ MIN_SHARES = 3  # to extrapolate, which takes a copy of a share. The topology `d
 LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 USUAL_MOVEMENT = 4  # times the squared distance, for a chunk whose grid is known, but not its movement
+# For a state from before format 21. It goes on with its own grids, until some twenty exchanges have forgotten this
+UNKNOWN_MOVEMENT = 1.0
 
 
 class ModuloCodec(Codec):
@@ -354,8 +356,10 @@ class ModuloCodec(Codec):
         self._scales.copy_(state["scales"])
         if "movement" in state:
             self._movement.load_state_dict(state)
-        else:
+        elif "distances" in state:  # of another learner's weights
             self._movement.assume(growth=0, usual=USUAL_MOVEMENT * grids.measured_squares(self._scales))
+        else:
+            self._movement.assume(growth=0, usual=UNKNOWN_MOVEMENT)
         if self.observed_updates:
             self._extrapolation.past = copy_past(past, self._scales.device)
 
