@@ -70,7 +70,8 @@ def test_what_a_step_costs(torchrun, soak):
         assert peak - 0.25 < cost["peak"] <= peak, cost
         assert cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
     coded = costs["compression=64"]
-    assert coded["peak"] < 0.55 and coded["waits"] == 0 and coded["nccl_kernels"] == 1, coded
+    assert coded["peak"] < 0.55 and coded["nccl_kernels"] == 1, coded
+    assert coded["waits"] == (1 / 20 if soak else 0), coded  # only the long form has a report of the gradients' sizes
     more = {name: costs["rescaled"][name] - costs["float32"][name] for name in ("launches", "waits")}
     assert more["launches"] <= 10 and more["waits"] <= 0.101, more
     more = {name: costs["slow_momentum"][name] - costs["rescaled"][name] for name in ("peak", "waits")}
