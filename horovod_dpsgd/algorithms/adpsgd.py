@@ -56,10 +56,6 @@ class ADPSGD(Decentralized):
         return PairCoding(self.part, make_codec, is_auto, self.topology, self.counterparts.rank, self.replica.size)
 
     @property
-    def _coding(self) -> PairCoding:
-        return self.exchange.coding
-
-    @property
     def staleness(self) -> Counter[int] | None:
         return self.exchange.staleness
 

@@ -121,9 +121,9 @@ class Decentralized(Adaptable):
         self.exchange = self.make_exchange()
 
     @property
-    @abstractmethod
     def _coding(self) -> Codec | PairCoding:
         """What makes the messages of `exchange`."""
+        return self.exchange.codec if isinstance(self.exchange, Exchange) else self.exchange.coding
 
     def _averaged_learners(self) -> float:
         """Return the n of `rescaling`: the number of learners over which the noise of an update is averaged."""

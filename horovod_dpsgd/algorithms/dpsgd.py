@@ -24,7 +24,6 @@ from horovod_dpsgd.algorithms.moments import MixedMoments
 from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.algorithms.planner import Planner
 from horovod_dpsgd.algorithms.replica import Replica
-from horovod_dpsgd.gossip.codecs.codec import Codec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners
@@ -81,10 +80,6 @@ class DPSGD(Decentralized):
         """The learners of an elastic job cannot wait for a plan, and SGD's drift grows with the gradient by itself."""
         is_fixed_group = not isinstance(self.counterparts, ElasticLearners) and self.counterparts.size > 1
         return bool(is_fixed_group and self.settings.compression_ratio and self.rescaler.traits.is_like_adam)
-
-    @property
-    def _coding(self) -> Codec:
-        return self.exchange.codec
 
     def _close_exchange(self) -> None:
         super()._close_exchange()

@@ -148,7 +148,7 @@ class PairCoding:
 
     def start(self, weights: list[Tensor]) -> None:
         """See `Codec.start`."""
-        for tier in self._used_tiers:
+        for tier in self._used_tiers.copy():
             self._codecs[tier].start(weights)
 
     def distances(self) -> list[float]:
@@ -157,7 +157,7 @@ class PairCoding:
 
     def expect(self, distances: Sequence[float]) -> None:
         """See `Codec.expect`."""
-        for tier in self._used_tiers:
+        for tier in self._used_tiers.copy():
             self._codecs[tier].expect(distances)
 
     def note_step(self) -> None:
