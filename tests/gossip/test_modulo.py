@@ -317,7 +317,7 @@ def test_extrapolation_keeps_the_mean_and_ignores_a_jump():
         torch.manual_seed(1)
         job.train(30, 0.9)
     for codec in jobs[1].codecs:
-        codec.load_state_dict({"scales": codec.state_dict()["scales"]})  # as saved before there was extrapolation
+        codec.load_state_dict(codec.state_dict() | {"extrapolation": {}})
     for job in jobs:
         for own in job.weights:
             for p in own:

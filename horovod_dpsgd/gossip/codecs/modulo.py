@@ -63,8 +63,6 @@ MIN_SHARES = 3  # to extrapolate, which takes a copy of a share. The topology `d
 LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
 SIGN_PATTERNS = 61  # a prime, so that a chunk gets other signs in its next turn
 USUAL_MOVEMENT = 4  # times the squared distance, for a chunk whose grid is known, but not its movement
-# For a state from before format 21. It goes on with its own grids, until some twenty exchanges have forgotten this
-UNKNOWN_MOVEMENT = 1.0
 
 
 class ModuloCodec(Codec):
@@ -139,6 +137,8 @@ class ModuloCodec(Codec):
         self.chunks = self._cut([(group, stride) for each, stride in pairs for group in each.groups])
         self._scales = grids.first_scales(len(self.chunks), device)
         self._movement = Movement(len(self.chunks), self._signs[0])
+        # An older run goes on as it began while it keeps its chunks: its grids fit, and its dead weights have woken
+        self._rounds_as_format_20 = False
 
     def plan(self, urgencies: list[float], weights: list[Tensor]) -> None:
         """Average each tensor at a rate in proportion to its urgency, from the next message on.
@@ -178,6 +178,7 @@ class ModuloCodec(Codec):
         for index, run in self.chunks.spans():
             squares[run] = squares[run].clip(min=distances[index] ** 2)
         self._scales.fill_(grids.FIRST_SCALE)
+        self._rounds_as_format_20 = False
         self._movement.assume(growth=torch.from_numpy(squares).float(), usual=0)
 
     def _resize(self, count: int) -> None:
@@ -227,9 +228,11 @@ class ModuloCodec(Codec):
             message = target.to(self._signs.device)
             values = torch.cat([self.chunks.read(weights, run) for run in runs])
             measured = torch.cat([self._scales[run] for run in runs])
-            exponents = message.scales.copy_(grids.widened(measured, self._movement.note(runs, values))) >> 2
+            widened = grids.widened(measured, self._movement.note(runs, values))
+            exponents = message.scales.copy_(measured if self._rounds_as_format_20 else widened) >> 2
             grid = grid_of(exponents)
-            message.codes.copy_(packed(dead_marks(values, grid)))
+            marks = (values == 0).view(torch.uint8) if self._rounds_as_format_20 else dead_marks(values, grid)
+            message.codes.copy_(packed(marks))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
             # Not the wider scales: large updates must not raise the limit of their own prediction
             self._extrapolation.apply(exchange, rows, values, distance_of(measured))
@@ -253,7 +256,7 @@ class ModuloCodec(Codec):
             sizes = [run.stop - run.start for run in runs]
             for message, share in others:
                 received = self._parts(message, rows).to(self._signs.device)
-                difference, distance = compare(sent, received)
+                difference, distance = compare(sent, received, sees_below_grid=not self._rounds_as_format_20)
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
                 zeros = sent.codes & received.codes & (0x11 * (sent.has_zeros & received.has_zeros))  # two codes a byte
                 difference.masked_fill_(unpacked(zeros).view(torch.bool), 0)
@@ -335,8 +338,9 @@ class ModuloCodec(Codec):
 
     def state_dict(self) -> dict[str, Any]:
         past = {"numel": self.numel} | copy_past(self._extrapolation.past, "cpu")
-        state = {"scales": self._scales.to("cpu", copy=True), "extrapolation": past}
-        return state | self._movement.state_dict() | {"urgencies": self.urgencies, "distances": self.distances()}
+        state: dict[str, Any] = {"scales": self._scales.to("cpu", copy=True), "extrapolation": past}
+        state |= {"urgencies": self.urgencies, "distances": self.distances()}
+        return state | self._movement.state_dict() | {"rounds_as_format_20": self._rounds_as_format_20}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Of a state with another compression, only the plan and the distances are used."""
@@ -354,12 +358,11 @@ class ModuloCodec(Codec):
             self.expect(self._distances_in(state))
             return
         self._scales.copy_(state["scales"])
+        self._rounds_as_format_20 = state.get("rounds_as_format_20", True)
         if "movement" in state:
             self._movement.load_state_dict(state)
-        elif "distances" in state:  # of another learner's weights
-            self._movement.assume(growth=0, usual=USUAL_MOVEMENT * grids.measured_squares(self._scales))
         else:
-            self._movement.assume(growth=0, usual=UNKNOWN_MOVEMENT)
+            self._movement.assume(growth=0, usual=USUAL_MOVEMENT * grids.measured_squares(self._scales))
         if self.observed_updates:
             self._extrapolation.past = copy_past(past, self._scales.device)
 

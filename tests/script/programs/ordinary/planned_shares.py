@@ -66,7 +66,7 @@ def check_a_state_of_format_20_keeps_its_even_shares_also_when_it_is_saved_again
     model.train_steps(optimizer, [0], RANK)
     state = copy.deepcopy(optimizer.state_dict())
     state["decentralized"]["format"] = 20
-    for key in ("movement", "urgencies", "distances", "gradient_sizes"):
+    for key in ("movement", "urgencies", "distances", "gradient_sizes", "rounds_as_format_20"):
         del state["decentralized"][key]
     for loads in (True, True, RANK == 0):
         optimizer.close()
