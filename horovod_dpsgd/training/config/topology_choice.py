@@ -2,8 +2,30 @@
 
 A stored recipe has the chosen values, and beside them the user's request: `auto_topology`, and in `auto_keys` the other
 keys that were left to the run. `auto_choice` is a copy of the chosen values, so a value that differs from it is the
-user's edit. `auto_hosts` is empty until the choice is complete, which may take a measurement (see `link_choice`).
-Hosts count as other ones if their names or their numbers of ranks differ.
+user's edit. `auto_hosts` holds the state:
+
+    open     []                  The choice is not complete. Its values may be missing or provisional.
+    chosen   ["HOST:RANKS", ..]  It holds for these hosts. In the oldest runs it is null, and holds for any.
+
+These are all transitions, in the order in which a job passes them. Without `auto_topology` there are none.
+
+    when, and by whom               function               from    to      what changes
+    reading (`recipe_file`, `command_recipe`)
+      a new run, an elastic resume  undone                 any     open    unedited values become "auto" again
+      a resume                      kept                   any     same    "auto" stands for the stored values
+      ... that sets a compression   pin_compression        any     same    the compression leaves `auto_keys`
+      ... that names `matching`     withdraw_doubling      open    open    a provisional `doubling` is dropped
+    starting (`start`)
+      always                        fit_to_hosts           any     same    learners shrink to fit into the hosts
+      on other hosts                reopen_on_other_hosts  chosen  open    learners may grow
+    once there is a model (`FixedCoordinator`)
+      always                        settle                 open    open    all values, see below
+      unless `depends_on_link`      conclude               open    chosen
+    in the first step (`link_choice`)
+      if `depends_on_link`          take_compression       open    open    the compression, and with it `doubling`
+                                    conclude               open    chosen
+
+A resume that names a topology neither reopens nor settles. An elastic job stays open, and so trains with `matching`.
 
 `matching` is chosen on one host, if a host has a single rank, below a million trained weights, in an elastic job, and
 with `adpsgd`, `outer_lr`, `mix_moments` or several `ranks_per_learner`. Otherwise each host becomes one learner if the
