@@ -56,6 +56,20 @@ def any_slows_down_when_idle(peers: Collection[str]) -> bool:
     return any(slows_down_when_idle(connection) and peer in peers for connection, _, peer in _connections())
 
 
+def round_trip_seconds() -> float:
+    """Return the shortest round trip of the connection to another host that is busiest both ways, or 0."""
+    found = [(0, 0)]
+    for connection, own, peer in _connections():
+        if peer == own:
+            continue
+        with suppress(OSError, struct.error):  # it is not TCP, or this kernel does not tell
+            info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, COUNTERS.size)
+            bytes_out, bytes_in, _, _ = COUNTERS.unpack(info)
+            found.append((min(bytes_out, bytes_in), *MIN_RTT.unpack_from(info)))
+    _, microseconds = max(found)
+    return microseconds / 1e6
+
+
 def bytes_received() -> Counter[str]:
     """Return what the open connections to other hosts have received so far, by the name of their interface."""
     received: Counter[str] = Counter()
