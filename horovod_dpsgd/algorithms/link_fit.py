@@ -1,6 +1,7 @@
-"""Find the compression whose message a link carries within a step, and name it if learners keep waiting for theirs."""
+"""Find the compression whose message a link carries within a step, and say what helps if learners keep waiting."""
 
 import logging
+import math
 from collections.abc import Iterable
 from dataclasses import replace
 from itertools import pairwise
@@ -11,11 +12,13 @@ from horovod_dpsgd.gossip.exchange import Exchange, ExchangeTimes
 from horovod_dpsgd.gossip.transports.link_trial import Link
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import refusal
+from horovod_dpsgd.system import tcp
 from horovod_dpsgd.system.once import Once
 from horovod_dpsgd.topology import shares_of
 
 log = logging.getLogger(__name__)
 
+WHOLE = 1.0  # no compression
 LADDER = (7.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # at 7 a message holds all weights. Beyond 256, too many steps are lost
 LATENCY_SHARE = 1 / 4  # a message that adds less than this to the latency is not worth compressing further
 
@@ -24,12 +27,25 @@ TIMED_EVERY = 100  # exchanges
 LONG_WAIT = 0.2  # of the time
 MIN_WAIT_SECONDS = 0.05  # in an exchange. A shorter wait may be the scheduler's
 MIN_BYTES = 2**17  # of a rank's weights. Less is delayed by the latency alone
+DISTANT_SECONDS = tcp.DISTANT_RTT / 1e6  # of a round trip
+MAX_LOCAL_STEPS = 8  # that a hint names. Each further one costs loss
 
 
-def least_compression(link: Link, nbytes: int, seconds: float) -> float:
-    """Return the least compression of `LADDER` with which `nbytes` of float32 weights cross within `seconds`."""
-    available = max(seconds - link.latency, LATENCY_SHARE * link.latency)
-    return _round_up(nbytes / link.bytes_per_second / available)
+def least_compression(link: Link, nbytes: int, seconds: float, mildest: float = LADDER[0]) -> float:
+    """Return the least compression with which `nbytes` of float32 weights cross within `seconds`.
+
+    Args:
+        mildest: The least that may be returned. Below `LADDER` it sends exact weights, which is worth a short wait.
+    """
+    transfer = nbytes / link.bytes_per_second
+    available = _left_for_bytes(seconds, link.latency)
+    if mildest < LADDER[0] and transfer / mildest <= max(available, MIN_WAIT_SECONDS):
+        return mildest
+    return _round_up(transfer / available)
+
+
+def _left_for_bytes(seconds: float, latency: float) -> float:
+    return max(seconds - latency, LATENCY_SHARE * latency, 1e-6)
 
 
 def _round_up(compression: float) -> float:
@@ -88,7 +104,7 @@ class SlowLinkHint:
         period = _usual(later.arrived.seconds_since(each.arrived) for each, later in pairwise(self._times))
         wait = _usual(each.arrived.seconds_since(each.awaited) for each in self._times)
         hidden = _usual(each.awaited.seconds_since(each.sent) for each in self._times)
-        if wait < max(LONG_WAIT * period, MIN_WAIT_SECONDS) or exchange.parameters.nbytes < MIN_BYTES:
+        if wait < LONG_WAIT * period:
             return ""
 
         transfer = hidden + wait
@@ -97,10 +113,18 @@ class SlowLinkHint:
         available = hidden if overlaps else period - wait
         of_copies = shares_of(exchange.topology) * 4 / exchange.codec.dtype.itemsize
         present = max(ratio, LADDER[0]) if ratio else of_copies
-        needed = present * transfer / max(available, 1e-6)
-        remedy = f"compression={_round_up(needed):g} would fit, unless the link's latency is the cause"
-        if needed > LADDER[-1]:
-            remedy = f"not even compression={LADDER[-1]:g} would fit, so also use a larger batch or local_steps"
+        round_trip = tcp.round_trip_seconds()
+        latency = min(round_trip, transfer)
+        whole_seconds = present * (transfer - latency)  # that the bytes of a model in float32 would take
+
+        if round_trip >= DISTANT_SECONDS and latency > (1 - LATENCY_SHARE) * available:
+            step_seconds = (period - wait) / exchange.topology.local_steps
+            remedy = _against_latency(exchange, latency, step_seconds, whole_seconds, present)
+            remedy = f"its round trip takes {round_trip:.2g} s, so {remedy}"
+        elif wait >= MIN_WAIT_SECONDS and exchange.parameters.nbytes >= MIN_BYTES:
+            remedy = _against_low_rate(whole_seconds / _left_for_bytes(available, latency))
+        else:
+            return ""
         return f"all learners keep waiting for their link, at least {wait:.2g} s of every {period:.2g} s: {remedy}"
 
     def _report(self, hint: str) -> None:
@@ -126,6 +150,31 @@ class SlowLinkHint:
 
     def close(self) -> None:
         self._mailbox.close()
+
+
+def _against_low_rate(needed: float) -> str:
+    if needed > LADDER[-1]:
+        return f"not even compression={LADDER[-1]:g} would fit, so also use a larger batch or local_steps"
+    return f"compression={_round_up(needed):g} would fit"
+
+
+def _against_latency(exchange: Exchange, latency: float, step: float, whole_seconds: float, present: float) -> str:
+    """Return the options that give a message several steps to arrive. No compression shortens a latency.
+
+    Args:
+        step: The seconds of a step's computation.
+        whole_seconds: What the bytes of uncompressed weights would add to the latency.
+        present: The exchange's compression.
+    """
+    wanted = math.ceil(2 * latency / max(step, 1e-6))  # which leaves half of the time to the bytes
+    steps = max(min(wanted, MAX_LOCAL_STEPS), exchange.topology.local_steps, 2)
+    if steps == exchange.delay + 1:
+        return "use a larger batch, or raise both local_steps and mixing_delay"
+    options = f"local_steps={steps}, mixing_delay={steps - 1}"
+    needed = whole_seconds / _left_for_bytes(steps * step, latency)
+    if needed > present:
+        options += f", compression={_round_up(needed):g}"
+    return f"start a new run with {options}"
 
 
 def _usual(seconds: Iterable[float]) -> float:

@@ -1,15 +1,28 @@
-"""Complete the choice of `topology: auto` in a run's first step on its hosts: fit the compression to their link."""
+"""Fit the compression of `topology: auto` to the link between the hosts, and say later if far less would fit.
+
+The fit completes the choice, in a run's first step on its hosts. A review never changes what is trained.
+"""
+
+import time
+from collections import Counter
 
 from horovod_dpsgd.algorithms import auto_topology, link_fit
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.gossip.transports import link_trial
+from horovod_dpsgd.gossip.transports.link_trial import Link
 from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.topology import Hierarchical
 from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.from_recipe import make_settings
+from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 RISKY_COMPRESSION = 64  # for more than two learners: see results/time-to-loss
+MEASUREMENTS = 3  # at most. Other traffic only slows a link down, so the best one counts
+LONGEST_PAUSE = 5.0  # seconds between two of them
+REVIEWED_STEPS = (10, 100, 1_000, 10_000, 100_000)  # of a job
+FAR_LESS = 4  # times the bytes
 
 
 def fit(state: RunState, algorithm: DPSGD, step_seconds: float, is_warmed_up: bool) -> None:
@@ -17,28 +30,107 @@ def fit(state: RunState, algorithm: DPSGD, step_seconds: float, is_warmed_up: bo
     recipe = state.recipe
     job = state.learners
     learners = algorithm.counterparts
-    link = link_trial.measure(algorithm.exchange, job)
-    nbytes = 4 * max(job.gather(algorithm.part.numel))  # the compression refers to float32
-    compression = link_fit.least_compression(link, nbytes, step_seconds * (1 + recipe.mixing_delay))
-    if not is_warmed_up:  # such a time can show that the link needs more compression, but not that less would do
-        compression = max(compression, auto_topology.HOST_COMPRESSION)
+    nbytes = _bytes_of_host(state, algorithm)
+    compression, link = _best_measurement(state, algorithm, nbytes, step_seconds)
+    # A time with a warm-up can show that the link needs more compression, but not that less would do
+    if not is_warmed_up and recipe.topology != Hierarchical.name:
+        suits_any_step = link_fit.least_compression(link, nbytes, 0, _mildest(recipe)) == link_fit.WHOLE
+        if not suits_any_step:
+            compression = max(compression, auto_topology.HOST_COMPRESSION)
 
     before = recipe.topology, recipe.compression
-    topology_choice.take_compression(recipe, compression, job.size)
+    topology_choice.take_compression(recipe, "none" if compression == link_fit.WHOLE else compression, job.node_of)
     topology_choice.conclude(recipe, job)
     if (recipe.topology, recipe.compression) != before:
         algorithm.replace_exchange(make_settings(recipe, state.task.samples, learners.size, learners.node_of))
     if job.rank == 0:
         write_whole(state.folder / CONFIG, recipe.text())
 
-    megabits = 8 * link.bytes_per_second * job.local_size / 1e6
+    chosen = "whole weights" if recipe.compression == "none" else f"compression={compression:g}"
     state.log.say(
-        f"the link between hosts carries {megabits:,.1f} Mbit/s and a step computes for {step_seconds:.3g} s, so "
-        f"topology auto has chosen {recipe.topology} with compression={compression:g}, whose messages take "
-        f"{link.seconds(nbytes / compression):.3g} s (--set compression={compression:g} pins it)"
+        f"the link between hosts {_describe(link, step_seconds)}, so topology auto has chosen {recipe.topology} with "
+        f"{chosen}, whose messages take {link.seconds(nbytes / compression):.3g} s ({_pinning(recipe)} pins it)"
     )
     if learners.size > 2 and compression >= RISKY_COMPRESSION:
         state.log.say(
             f"warning: with so much compression, {learners.size} learners can need far more steps than SSGD: use "
-            "a larger --batch-size, which gives the link more time, or --set compression=16 and wait for the link"
+            "a larger --batch-size, which gives the link more time. From scratch, also try half the learning rate"
         )
+
+
+def can_compress_far_less(state: RunState) -> bool:
+    """Return whether the run has chosen so much compression that a review may find it far too much."""
+    recipe = state.recipe
+    if not topology_choice.follows_link(recipe, state.learners) or isinstance(recipe.compression, str):
+        return False
+    return recipe.compression >= FAR_LESS * _mildest(recipe)
+
+
+def review(state: RunState, algorithm: DPSGD, step_seconds: float) -> bool:
+    """Measure the link again, and say if far less compression would fit. Collective, after a step's backward pass.
+
+    Returns:
+        Whether it has said so.
+    """
+    recipe = state.recipe
+    if not algorithm.mixes_after_update:  # else this step has sent nothing yet, and must not
+        algorithm.exchange.settle()
+    compression, link = _measurement(state, algorithm, _bytes_of_host(state, algorithm), step_seconds)
+    if FAR_LESS * compression > float(recipe.compression):
+        return False
+    state.log.say(
+        f"warning: this run compresses {recipe.compression:g} times, which costs steps, but its link now "
+        f"{_describe(link, step_seconds)}: stop it, and resume it with --set compression={compression:g}"
+    )
+    return True
+
+
+def _best_measurement(state: RunState, algorithm: DPSGD, nbytes: int, step_seconds: float) -> tuple[float, Link]:
+    """Return the least compression that any of a few measurements allows. A brief jam spoils only some of them."""
+    found = []
+    pause = 0.0
+    for _ in range(MEASUREMENTS):
+        time.sleep(pause)
+        start = time.monotonic()
+        compression, link = _measurement(state, algorithm, nbytes, step_seconds)
+        pause = min(time.monotonic() - start, LONGEST_PAUSE)
+        found.append((compression, link))
+        if compression <= _mildest(state.recipe):
+            break
+    return min(found)
+
+
+def _measurement(state: RunState, algorithm: DPSGD, nbytes: int, step_seconds: float) -> tuple[float, Link]:
+    """Return the compression that fits the link at this moment, and that link."""
+    recipe = state.recipe
+    link = link_trial.measure(algorithm.exchange, state.learners)
+    seconds = step_seconds * (1 + recipe.mixing_delay)
+    return link_fit.least_compression(link, nbytes, seconds, _mildest(recipe)), link
+
+
+def _mildest(recipe: Recipe) -> float:
+    """Return the least compression to consider. A run that compresses may have no memory for whole copies."""
+    if recipe.compression == "none":
+        return link_fit.WHOLE
+    return auto_topology.COMPRESSION if recipe.topology == Hierarchical.name else link_fit.LADDER[0]
+
+
+def _bytes_of_host(state: RunState, algorithm: DPSGD) -> int:
+    """Return the most that a host would send to others in an exchange of whole weights in float32. Collective."""
+    job = state.learners
+    nbytes: int = 4 * max(job.gather(algorithm.part.numel))
+    if state.recipe.topology == Hierarchical.name:  # a host's ranks divide one message
+        return nbytes
+    return nbytes * max(min(ranks, job.size - ranks) for ranks in Counter(job.node_of).values())
+
+
+def _describe(link: Link, step_seconds: float) -> str:
+    return f"carries {8 * link.bytes_per_second / 1e6:,.1f} Mbit/s and a step computes for {step_seconds:.3g} s"
+
+
+def _pinning(recipe: Recipe) -> str:
+    """Return the options with which a run makes the same choice without measuring."""
+    if recipe.compression == "none":
+        return f"--topology {recipe.topology}"
+    option = f"--set compression={recipe.compression:g}"
+    return f"--topology {recipe.topology} {option}" if recipe.topology == Hierarchical.name else option

@@ -10,9 +10,7 @@ from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.job.signals import AUTO_MINUTES
 from horovod_dpsgd.pytorch.timeline import Activity
-from horovod_dpsgd.system.processes import is_elastic
 from horovod_dpsgd.topology import Hierarchical
-from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.evaluation import Heldout
@@ -69,15 +67,15 @@ def _remarks_on_amp(state: RunState) -> list[str]:
 def _remarks_on_traffic(recipe: Recipe, coordinator: Coordinator) -> list[str]:
     """Return lines that say what crosses between hosts, and by which network."""
     lines = []
+    compression = f"compression={recipe.compression}".removesuffix(".0")
+    if coordinator.must_fit_to_link:
+        compression = "a compression that fits the link"
     if recipe.auto_topology and recipe.topology == Hierarchical.name and recipe.compression != "none":
         lines.append(
-            f"topology auto has chosen hierarchical with compression={recipe.compression:g}: the learners of a host "
-            f"average all weights, and hosts exchange 1/{recipe.compression:g} of them in a step"
+            f"topology auto has chosen hierarchical with {compression}: "
+            "the learners of a host average all weights, and hosts exchange a share of them in a step"
         )
     if "ranks_per_learner" in recipe.auto_keys:
-        compression = f"compression={recipe.compression}".removesuffix(".0")
-        if coordinator.must_fit_to_link:
-            compression = "a compression that fits the link"
         lines.append(
             f"topology auto has chosen ranks_per_learner={recipe.ranks_per_learner} with {compression}: "
             "a learner's ranks average their gradients on their host, and learners exchange compressed weights"
@@ -175,24 +173,10 @@ def _remedy_for_partners(state: RunState) -> str:
     algorithm = ALGORITHMS[recipe.algo]
     if "topology" not in algorithm.takes:
         return "use a larger --batch-size, or --algo dpsgd"
-    options = ["a larger --batch-size"]
-    if learners.local_size < learners.size:
-        options += _remedies_for_a_slow_link(recipe, learners.local_size)
-    if not algorithm.asynchronous:
-        options.append("--algo adpsgd against stragglers")
-    return f"use {', or '.join(options)}"
-
-
-def _remedies_for_a_slow_link(recipe: Recipe, local_size: int) -> list[str]:
-    if recipe.topology == Hierarchical.name and recipe.compression != "none":
-        return [f"--topology hierarchical with a compression above {recipe.compression:g} on a slow link"]
-    if "ranks_per_learner" in recipe.auto_keys and not isinstance(recipe.compression, str):
-        return [f"a compression above {recipe.compression:g} on a slow link"]
-    if recipe.compression != "none":
-        return []
-    if local_size > 1 and topology_choice.allows_hierarchical(recipe) and not is_elastic():
-        return ["--topology hierarchical --set compression=4"]
-    return ["--set compression=64 on a slow link"]
+    # What a slow link needs is measured, and named by `SlowLinkHint`
+    if algorithm.asynchronous:
+        return "use a larger --batch-size"
+    return "use a larger --batch-size, or --algo adpsgd against stragglers"
 
 
 def summary(task: Task, result: dict[str, Any]) -> str:

@@ -1,14 +1,17 @@
 """Take one training step: begin the communication, compute the gradient, finish the communication, and update."""
 
 import time
+from collections.abc import Callable, Collection
 from contextlib import AbstractContextManager, nullcontext
+from typing import cast
 
 from torch import Tensor
 
+from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.pytorch import embeddings, timeline
 from horovod_dpsgd.pytorch.batches import Batch, count_samples
-from horovod_dpsgd.training import diagnostics, rehearsal
+from horovod_dpsgd.training import diagnostics, link_choice, rehearsal
 from horovod_dpsgd.training.config.from_recipe import autocast
 from horovod_dpsgd.training.coordinators import Coordinator
 from horovod_dpsgd.training.delays import Stopwatch, delay
@@ -35,6 +38,8 @@ class TrainingStep:
         self._coordinator = coordinator
         self._recipe = state.recipe
         self._cutter = MicroBatches(state.task)
+        self._steps_begun = 0  # by this job
+        self._reviewed_steps: Collection[int] = link_choice.REVIEWED_STEPS
         self._stopwatch: Stopwatch | None = None  # times the computation, only to simulate stragglers
         if self._recipe.jitter or self._recipe.slow_learner:
             self._stopwatch = Stopwatch(self._recipe.device)
@@ -44,31 +49,39 @@ class TrainingStep:
             raise DataError(NO_SAMPLES.format(step=step + 1))
         state = self._state
         coordinator = self._coordinator
-        if coordinator.must_fit_to_link and rehearsal.is_harmless(state):
-            self._fit_to_link_by_rehearsal(micro_batches)
         lr = state.schedule(step)
         for group in coordinator.optimizer.param_groups:
             group["lr"] = lr
 
-        # DPSGD's weights travel during the computation below. If the last `end_step` has not sent them, this call does.
-        if not coordinator.must_fit_to_link:  # else their compression is not known yet
-            coordinator.begin_step()
+        backward = self._begin(micro_batches)
         if self._recipe.diagnostics and step % self._recipe.diagnostics_every == 0:
             self._log_diagnostics(step, micro_batches, lr)
         if self._stopwatch:
             self._simulate_straggler(self._stopwatch)  # before the gradients, which SSGD sends as they come
         with self._stopwatch or nullcontext():
             coordinator.optimizer.zero_grad()
-            if coordinator.must_fit_to_link:
-                loss = self._backward_then_fit_to_link(micro_batches)
-            else:
-                loss = self._backward(micro_batches)
+            loss = backward(micro_batches)
         if not count_samples(micro_batches[0]) and not loss.isfinite():  # a sum over no samples is a valid loss
             raise DataError(NO_SAMPLES.format(step=step + 1))
         coordinator.end_step()  # averages the weights or the gradients, and steps the optimizer
 
         state.measured.end_step(step, loss, coordinator.algorithm.exposed_seconds)
         state.log.done(step + 1)
+
+    def _begin(self, micro_batches: list[Batch]) -> Callable[[list[Batch]], Tensor]:
+        """Start the step's communication, and return the function that computes its gradient."""
+        state = self._state
+        coordinator = self._coordinator
+        self._steps_begun += 1
+        if coordinator.must_fit_to_link:
+            if not rehearsal.is_harmless(state):
+                return self._backward_then_fit_to_link
+            self._fit_to_link_by_rehearsal(micro_batches)
+        # DPSGD's weights travel during the computation. If the last `end_step` has not sent them, this call does.
+        coordinator.begin_step()
+        if self._steps_begun in self._reviewed_steps and link_choice.can_compress_far_less(state):
+            return self._backward_then_review_link
+        return self._backward
 
     def _backward(self, micro_batches: list[Batch]) -> Tensor:
         """Add the gradient of the mean loss over all samples to `p.grad`, and return that loss."""
@@ -116,6 +129,16 @@ class TrainingStep:
         with state.measured.paused(), timeline.section("evaluating"):
             self._coordinator.fit_to_link(seconds, is_warmed_up=not needs_warm_up)
         self._coordinator.begin_step()
+        return loss
+
+    def _backward_then_review_link(self, micro_batches: list[Batch]) -> Tensor:
+        """Like `_backward`, in a step whose time shows whether the run still needs its compression."""
+        state = self._state
+        loss, seconds = rehearsal.timed(state, self._backward, micro_batches)
+        with state.measured.paused(), timeline.section("evaluating"):
+            has_advised = link_choice.review(state, cast(DPSGD, self._coordinator.algorithm), seconds)
+        if has_advised:
+            self._reviewed_steps = ()
         return loss
 
     def _log_diagnostics(self, step: int, micro_batches: list[Batch], lr: float) -> None:

@@ -10,6 +10,7 @@ from horovod_dpsgd.algorithms import link_fit
 from horovod_dpsgd.gossip.exchange import ExchangeTimes
 from horovod_dpsgd.gossip.transports import link_trial
 from horovod_dpsgd.gossip.transports.link_trial import Link
+from horovod_dpsgd.job.placement import Placement
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.topology import Matching
 
@@ -30,6 +31,26 @@ def test_the_least_compression_that_fits_a_step(link, nbytes, expected):
     assert link_fit.least_compression(link, nbytes, seconds=0.2) == expected
 
 
+@pytest.mark.parametrize(
+    ("nbytes", "seconds", "mildest", "expected"),
+    [
+        (1e6, 1.1, 1, 1),
+        (1e6, 0.9, 1, 7),
+        (4e4, 0, 1, 1),  # too short a wait to give up exact weights
+        (1e6, 0.3, 4, 4),
+        (1e6, 0.05, 4, 32),
+    ],
+)
+def test_exact_weights_are_kept_while_they_fit(nbytes, seconds, mildest, expected):
+    assert link_fit.least_compression(Link(0, 1e6), nbytes, seconds, mildest) == expected
+
+
+def test_equally_many_ranks_of_unequal_hosts_measure_their_link():
+    node_of = (0, 1, 0, 0, 1)
+    ranks = [Placement(rank, node_of, ()) for rank in range(5)]
+    assert [link_trial.partners_on(each, [1 - node_of[each.rank]]) for each in ranks] == [[1], [0], [4], [], [2]]
+
+
 @pytest.mark.parametrize("link", [Link(1e-3, 4e4), Link(0.1, 4e5), Link(1e-4, 1e10)])
 @pytest.mark.parametrize("burst", [0, 2**17])
 def test_a_link_is_measured_in_seconds_whatever_its_burst(link, burst):
@@ -46,8 +67,9 @@ def test_a_link_is_measured_in_seconds_whatever_its_burst(link, burst):
     assert sum(times) < 8
 
 
-def hints(monkeypatch, caplog, waits, ratio):
+def hints(monkeypatch, caplog, waits, ratio, round_trip=0):
     """Learners compute for a second in each step, and then wait for `waits[rank](step)` seconds."""
+    monkeypatch.setattr(link_fit.tcp, "round_trip_seconds", lambda: round_trip)
     reports = []
     mailbox = SimpleNamespace(send=lambda thing, _: reports.append((1, thing)))
     mailbox.receive = lambda: reports.pop() if reports else None
@@ -65,7 +87,7 @@ def hints(monkeypatch, caplog, waits, ratio):
             now += 1 + wait(step)
         group = mock.Mock(rank=rank, training=lambda: range(2), mailbox=lambda *_: mailbox)
         group.whereabouts.of_job.rank = rank
-        exchange = mock.Mock(topology=Matching(2), time_next=mock.Mock(return_value=times))
+        exchange = mock.Mock(topology=Matching(2), delay=0, time_next=mock.Mock(return_value=times))
         exchange.parameters.nbytes = 10**6
         exchange.codec.dtype = torch.uint8 if ratio else torch.float32
         learners.append((link_fit.SlowLinkHint(group), exchange))
@@ -83,6 +105,20 @@ def hints(monkeypatch, caplog, waits, ratio):
 def test_learners_that_keep_waiting_are_told_once_what_would_fit(monkeypatch, caplog, ratio, wait, expected):
     (message,) = hints(monkeypatch, caplog, [lambda _: wait] * 2, ratio)
     assert expected in message
+
+
+@pytest.mark.parametrize(
+    ("round_trip", "wait", "expected"),
+    [
+        (2, 1, "start a new run with local_steps=4, mixing_delay=3"),
+        (20, 9, "start a new run with local_steps=8, mixing_delay=7"),
+        (2, 21, "start a new run with local_steps=4, mixing_delay=3, compression=16"),
+        (0.5, 9, ": compression=32 would fit"),
+    ],
+)
+def test_a_latency_needs_more_time_and_only_bytes_need_compression(monkeypatch, caplog, round_trip, wait, expected):
+    (message,) = hints(monkeypatch, caplog, [lambda _: wait] * 2, None, round_trip)
+    assert message.endswith(expected)
 
 
 @pytest.mark.parametrize(

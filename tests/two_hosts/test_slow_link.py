@@ -21,9 +21,9 @@ MEASURED = r"carries [\d.,]+ Mbit/s and a step computes for \S+ s, .* \(--set co
 
 @pytest.fixture
 def train(loaded_python, tmp_path):
-    def job(name, options="", variables="", hosts=2):
+    def job(name, options="", variables="", hosts=2, ranks=2):
         """Returns the result, with the output and with the large models that the first host has sent."""
-        launch = mpirun_on(",".join(f"host{number + 1}:2" for number in range(hosts)), 2 * hosts)
+        launch = mpirun_on(",".join(f"host{number + 1}:{ranks}" for number in range(hosts)), ranks * hosts)
         program = ["env", *variables.split(), loaded_python, str(find_program("counting_task.py")), *options.split()]
         done = run_on_host1([*THEN_COUNT, *launch, *program, f"--output={tmp_path / name}"], HUNG, hosts=hosts)
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
@@ -39,11 +39,22 @@ def outcome(result):
     return result["heldout"], result["consensus_distance"]
 
 
-@pytest.mark.parametrize("task", ["TASK_REMEMBERS=1", "AS_BUILT_IN=1"])
-def test_a_run_that_has_measured_equals_one_with_the_printed_option(train, task):
-    measured = train("measured", "--max-steps 3", f"FITS=256 {task}")
-    pinned = train("pinned", "--max-steps 3 --set compression=256", task)
-    assert re.findall(MEASURED, measured["output"]) == ["256"]
+@pytest.mark.parametrize(
+    ("task", "ranks", "options"),
+    [
+        ("TASK_REMEMBERS=1", 2, ""),
+        ("AS_BUILT_IN=1", 1, ""),
+        slow("AS_BUILT_IN=1", 2, ""),
+        slow("TASK_REMEMBERS=1", 1, "--set mix_after_update=true"),
+        slow("TASK_REMEMBERS=1", 2, "--set optimizer=sgd"),
+    ],
+)
+def test_a_run_that_has_measured_equals_one_with_the_printed_option(train, task, ranks, options):
+    """The link is jammed at the start, and free in the second step."""
+    measured = train("measured", f"--max-steps 3 {options}", f"FITS=256,256,256,7 {task}", ranks=ranks)
+    (pin,) = re.findall(r"\((.*compression=256) pins it\)", measured["output"])
+    pinned = train("pinned", f"--max-steps 3 {options} {pin}", task, ranks=ranks)
+    assert measured["output"].count("resume it with --set compression=7") == 1
     assert not re.search(MEASURED, pinned["output"])
     assert outcome(measured) == outcome(pinned)
 

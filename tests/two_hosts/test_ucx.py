@@ -86,7 +86,8 @@ def test_a_large_model_crosses_by_quarters_and_resumes_exactly_after_sigterm(
     loaded_python, tmp_path, pml, networks, soak
 ):
     """Ranks that share a core spin in UCX, so the short form goes on without it after the signal."""
-    train, hidden = (TRAIN, 1400) if soak else (find_program("train_as_if_large.py"), 200)
+    train = find_program("train_as_if_large.py")
+    hidden = 1400 if soak else 200
     model = ("--synthetic", "--batch-size", 8, "--set", f"model_options.hidden=[{hidden}]", "--set", "eval_own=false")
     options = (*model, "--max-steps", 100_000, "--log-every", 2, "--output", tmp_path / "parts")
     output = under_ucx(pml, networks, loaded_python, "-c", TERMINATED, train, *options, status=128 + 15)

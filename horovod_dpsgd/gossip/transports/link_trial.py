@@ -1,7 +1,9 @@
-"""Measure how long messages take between hosts, on the network of an exchange and with all ranks sending at once."""
+"""Measure how long messages take between hosts, by the transport of an exchange and with many ranks sending at once."""
 
+import logging
 import statistics
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -11,10 +13,17 @@ import torch
 
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.transports.engine import ProgressEngine
+from horovod_dpsgd.gossip.transports.mpi_window import NoWindow
 from horovod_dpsgd.gossip.transports.nccl import NcclExchange
+from horovod_dpsgd.gossip.transports.one_sided import OneSidedTransport
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.placement import Placement
+from horovod_dpsgd.system.once import Once
 from horovod_dpsgd.topology import Doubling
+
+log = logging.getLogger(__name__)
+_warn_once = Once(log.warning)
 
 WHAT = "the measurement of the link"
 TINY_BYTES = 64
@@ -22,12 +31,13 @@ FIRST_BYTES = 2**12
 MAX_BYTES = 2**25  # of a rank's message
 ENOUGH_SECONDS = 0.5
 REPEATS = 3
+CROSSINGS_IN_PLACE = 4  # of the link by a large one-sided message. A compressed one is mostly a packet, with one
 
 Swap = Callable[[list[int], int], Done]  # starts to swap so many bytes with each of these learners
 
 
 class Link(NamedTuple):
-    """What a rank gets of the link between two hosts.
+    """The link between two hosts.
 
     Attributes:
         latency: The seconds of an empty exchange.
@@ -50,14 +60,28 @@ def measure(exchange: Exchange, job: Learners) -> Link:
         job: All ranks.
     """
     learners = exchange.learners
-    pairs = Doubling(learners.size)  # in a few turns, these cross every border between two groups of hosts
+    pairs = Doubling(learners.nodes)  # in a few turns, these cross every border between two groups of hosts
     largest = min(MAX_BYTES, max(job.gather(exchange.parameters.nbytes, WHAT)))
     links = []
-    with _swapping(exchange, largest) as swap:
+    with _swapping(exchange, largest) as (swap, crossings):
         for turn in range(pairs.period):
-            partners = learners.on_other_nodes(pairs.partners(turn, learners.rank))
+            partners = partners_on(learners, pairs.partners(turn, learners.node_of[learners.rank]))
             links.append(probe(partial(_time_swap, swap, job, partners), largest))
-    return min(links, key=lambda link: link.bytes_per_second)
+    of_rank = min(links, key=lambda link: link.bytes_per_second)
+    latency = of_rank.latency / min(job.gather(crossings, WHAT))
+    return Link(latency, of_rank.bytes_per_second * _fewest_ranks(job))
+
+
+def partners_on(learners: Placement, nodes: list[int]) -> list[int]:
+    """Return this rank's partner on each of these nodes. Equally many ranks of every node have one."""
+    if learners.local_rank >= _fewest_ranks(learners):
+        return []
+    peers = (rank for rank, node in enumerate(learners.node_of) if node in nodes)
+    return [rank for rank in peers if learners.local_rank_of(rank) == learners.local_rank]
+
+
+def _fewest_ranks(ranks: Placement) -> int:
+    return min(Counter(ranks.node_of).values())
 
 
 def probe(seconds_for: Callable[[int], float], largest: int) -> Link:
@@ -65,7 +89,7 @@ def probe(seconds_for: Callable[[int], float], largest: int) -> Link:
     latency = min(seconds_for(TINY_BYTES) for _ in range(REPEATS))
     enough = max(ENOUGH_SECONDS, latency)
     nbytes = min(FIRST_BYTES, largest)
-    # This also takes TCP through its slow start, and uses up the burst that a rate limiter allows
+    # This also takes TCP through its slow start, and uses up a rate limiter's burst, though not a cloud's credits
     seconds = seconds_for(nbytes) - latency
     while seconds < enough and nbytes < largest:
         nbytes = min(2 * nbytes, largest)
@@ -86,20 +110,37 @@ def _time_swap(swap: Swap, job: Learners, partners: list[int], nbytes: int) -> f
 
 
 @contextmanager
-def _swapping(exchange: Exchange, largest: int) -> Iterator[Swap]:
-    """Yield a function that sends up to `largest` bytes by the library that sends the weights. Collective."""
+def _swapping(exchange: Exchange, largest: int) -> Iterator[tuple[Swap, int]]:
+    """Yield a function that sends up to `largest` bytes as the weights are sent, and how often it crosses. Collective.
+
+    Messages and Puts may take different networks, as when Open MPI gives only its windows to UCX.
+    """
     if isinstance(exchange, NcclExchange):
-        message, inbox = torch.zeros(2, largest, dtype=torch.uint8, device=exchange.gpus.device)
-        yield lambda partners, nbytes: exchange.gpus.swap(message[:nbytes], dict.fromkeys(partners, inbox[:nbytes]))
+        gpus = exchange.gpus
+        message, inbox = torch.zeros(2, largest, dtype=torch.uint8, device=gpus.device)
+        yield (lambda partners, nbytes: gpus.swap(message[:nbytes], dict.fromkeys(partners, inbox[:nbytes]))), 1
         return
 
     # Not zeros, which a VPN may compress
     message = torch.randint(256, (largest,), dtype=torch.uint8, device="cpu", generator=torch.Generator())
-    inbox = torch.empty_like(message)
-    engine = ProgressEngine(exchange.learners)  # two-sided, because UCX would keep a window's memory locked for good
+    puts = _connect(exchange, message)
+    inbox = puts.inboxes[0] if puts else torch.empty_like(message)
+    engine = ProgressEngine(exchange.learners, puts)
 
     def swap(partners: list[int], nbytes: int) -> Done:
         return engine.swap(message[:nbytes], dict.fromkeys(partners, inbox[:nbytes]), step=0).done
 
-    yield swap
+    yield swap, CROSSINGS_IN_PLACE if puts else 1
     engine.close()
+
+
+def _connect(exchange: Exchange, like: torch.Tensor) -> OneSidedTransport | None:
+    """Return one-sided messages if the exchange has them. Under UCX, their window is kept for the next trial."""
+    if not isinstance(exchange.messages, OneSidedTransport):
+        return None
+    try:  # never as packets, whose slots would take many times the memory
+        return OneSidedTransport(exchange.learners, like, count=1, largest=MAX_BYTES)
+    except NoWindow as reason:  # as when the exchange has locked all the memory that a rank may
+        if exchange.learners.whereabouts.of_job.rank == 0:
+            _warn_once("the link is measured by messages, which may take another network, because %s", reason)
+        return None

@@ -27,23 +27,28 @@ These are all transitions, in the order in which a job passes them. Without `aut
 
 A resume that names a topology neither reopens nor settles. An elastic job stays open, and so trains with `matching`.
 
-`matching` is chosen on one host, if a host has a single rank, below a million trained weights, in an elastic job, and
-with `adpsgd`, `outer_lr`, `mix_moments` or several `ranks_per_learner`. Otherwise each host becomes one learner if the
-run uses Adam, AdamW or LAMB without `diagnostics`, and all hosts have equally many ranks. Three or more such hosts take
-`doubling`, if the compression is a number. Any other run gets `hierarchical` with `compression=4`.
+`settle` chooses nothing on one host, below a million trained weights, and with `adpsgd`, `outer_lr`, `mix_moments` or
+several `ranks_per_learner`. Otherwise it takes the first row that applies. Adam stands for Adam, AdamW and LAMB without
+`diagnostics`. Three or more learners of the first two rows take `doubling`, if the compression is a number.
+
+    hosts                                  a learner is    topology      compression: provisional, least
+    Adam, all have a multiple of g ranks   g > 1 ranks     matching      16, 7
+    Adam, all have one rank                a rank          matching      none, none
+    any has one rank                       a rank          matching      none, none
+    others                                 a rank          hierarchical  4, 4
 """
 
 import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from pydantic import ValidationError
 from torch import nn
 
 from horovod_dpsgd.algorithms import auto_topology
-from horovod_dpsgd.job.placement import Placement, are_hosts_equal
+from horovod_dpsgd.job.placement import Placement
+from horovod_dpsgd.mixing import Compression
 from horovod_dpsgd.topology import AUTO, Doubling, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
 
@@ -61,21 +66,25 @@ def settle(recipe: Recipe, model: nn.Module, node_of: Sequence[int]) -> None:
     """
     if not _is_open(recipe):
         return
-    if not recipe.auto_keys and recipe.topology == Matching.name:
-        weights = sum(p.numel() for p in model.parameters() if p.requires_grad)
-        _store(recipe, **{"topology": Matching.name} | _choose(recipe, node_of, weights))
-    _choose_pairs(recipe, len(node_of))
+    if _has_pairs_of_ranks(recipe):
+        _choose_anew(recipe, node_of, sum(p.numel() for p in model.parameters() if p.requires_grad))
+    _choose_pairs(recipe, node_of)
 
 
 def depends_on_link(recipe: Recipe, hosts: Placement) -> bool:
     """Return whether the compression that `settle` has left is provisional."""
-    return _is_open(recipe) and hosts.nodes > 1 and set(recipe.auto_keys) == UNSET.keys()
+    return _is_open(recipe) and follows_link(recipe, hosts)
 
 
-def take_compression(recipe: Recipe, compression: float, ranks: int) -> None:
-    """Replace the provisional compression of a job of so many ranks."""
+def follows_link(recipe: Recipe, hosts: Placement) -> bool:
+    """Return whether the user has left the compression between these hosts to the run."""
+    return recipe.auto_topology and "compression" in recipe.auto_keys and hosts.nodes > 1
+
+
+def take_compression(recipe: Recipe, compression: Compression, node_of: Sequence[int]) -> None:
+    """Replace the provisional compression."""
     _store(recipe, compression=compression)
-    _choose_pairs(recipe, ranks)
+    _choose_pairs(recipe, node_of)
 
 
 def conclude(recipe: Recipe, hosts: Placement) -> None:
@@ -107,33 +116,64 @@ def _chosen_ranks(recipe: Recipe) -> int | None:
     return None
 
 
-def _choose_pairs(recipe: Recipe, ranks: int) -> None:
+def _has_pairs_of_ranks(recipe: Recipe) -> bool:
+    """Return whether each rank is a learner with single partners, and the user has not asked for these."""
+    is_own_doubling = recipe.topology == recipe.auto_choice.get("topology") == Doubling.name
+    return "ranks_per_learner" not in recipe.auto_keys and (recipe.topology == Matching.name or is_own_doubling)
+
+
+def _choose_pairs(recipe: Recipe, node_of: Sequence[int]) -> None:
     ranks_per_learner = _chosen_ranks(recipe)
     if ranks_per_learner:
-        _store(recipe, topology=auto_topology.between_hosts(ranks // ranks_per_learner, recipe.mixing))
+        _store(recipe, topology=auto_topology.between_hosts(len(node_of) // ranks_per_learner, recipe.mixing))
+    elif "compression" in recipe.auto_keys and _has_pairs_of_ranks(recipe):
+        _store(recipe, topology=_between_ranks(recipe, node_of))
+
+
+def _between_ranks(recipe: Recipe, node_of: Sequence[int]) -> str:
+    """Return the topology for pairs of single ranks. Where each is a host, it is that of host learners."""
+    if len(set(node_of)) == len(node_of) and allows_host_learners(recipe):
+        return auto_topology.between_hosts(len(node_of), recipe.mixing)
+    return Matching.name
+
+
+def _choose_anew(recipe: Recipe, node_of: Sequence[int], weights: int) -> None:
+    """Choose as a new run would. But pairs that have been compressing go on with it, and keep their codec's state."""
+    earlier = recipe.compression
+    if "compression" in recipe.auto_keys:
+        pin_compression(recipe)  # "none" then leaves it to `_choose`
+        recipe.compression = "none"
+    choice = {"topology": Matching.name} | _choose(recipe, node_of, weights)
+    if choice.get("compression") == "none":
+        choice["compression"] = earlier
+    _store(recipe, **choice)
 
 
 def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, Any]:
     """Return the keys that "auto" changes. It never changes the user's own `compression` or `ranks_per_learner`."""
-    if recipe.shard_model:
+    if recipe.shard_model:  # `hierarchical` needs a whole model on each rank
         unsharded = _choose(recipe.model_copy(update={"shard_model": False}), node_of, weights)
-        return {} if "topology" in unsharded else unsharded  # `hierarchical` needs a whole model on each rank
-    name, _ = auto_topology.choose(replace(recipe.mixing, compression="none"), node_of, weights)
-    if name == Matching.name or not allows_hierarchical(recipe):
+        return {} if unsharded.get("topology") == Hierarchical.name else unsharded
+    sizes = Counter(node_of).values()
+    if len(sizes) == 1 or weights < auto_topology.MIN_WEIGHTS or not allows_hierarchical(recipe):
         return {}
-    ranks_per_host = max(Counter(node_of).values())
 
-    if allows_host_learners(recipe) and are_hosts_equal(node_of):
+    if allows_host_learners(recipe) and math.gcd(*sizes) > 1:
         # A number, and not "host": the learners then stay the same if the run resumes on other hosts
-        choice: dict[str, Any] = {"ranks_per_learner": ranks_per_host}
+        choice: dict[str, Any] = {"ranks_per_learner": math.gcd(*sizes)}
         if recipe.compression == "none":
             choice["compression"] = auto_topology.HOST_COMPRESSION
         return choice
 
+    if min(sizes) == 1:
+        if recipe.compression == "none":
+            return {"compression": "none"}  # until the link has been measured
+        return {"topology": _between_ranks(recipe, node_of)}
+
     if recipe.compression == "none":
         return {"topology": Hierarchical.name, "compression": auto_topology.COMPRESSION}
     # In random pairs every rank sends a message, so with a mild compression a host would send more than by default
-    if not isinstance(recipe.compression, str) and recipe.compression / ranks_per_host < auto_topology.COMPRESSION:
+    if not isinstance(recipe.compression, str) and recipe.compression / max(sizes) < auto_topology.COMPRESSION:
         return {"topology": Hierarchical.name}
     return {}
 
@@ -171,6 +211,8 @@ def fit_to_hosts(recipe: Recipe, node_of: Sequence[int]) -> None:
 def reopen_on_other_hosts(recipe: Recipe, hosts: Placement, keeps_learners: bool) -> None:
     """Let a resumed run choose again, unless it has the hosts for which it has chosen.
 
+    Hosts of the same sizes with other names may have another link. That matters only to a run that has measured it.
+
     Args:
         keeps_learners: Whether each rank resumes from its own state. If not, the learners may also grow.
     """
@@ -178,9 +220,17 @@ def reopen_on_other_hosts(recipe: Recipe, hosts: Placement, keeps_learners: bool
         return
     if recipe.auto_hosts == _describe(hosts) or (recipe.auto_hosts is None and keeps_learners):
         return
+    # Older runs have taken the quarters of `hierarchical` without measuring, and must go on as they began
+    has_measured = "compression" in recipe.auto_keys and recipe.compression != auto_topology.COMPRESSION
+    if not has_measured and _sizes(recipe.auto_hosts or []) == _sizes(_describe(hosts)):
+        return
     recipe.auto_hosts = []
-    if _chosen_ranks(recipe) and not keeps_learners and hosts.nodes > 1 and are_hosts_equal(hosts.node_of):
-        _store(recipe, ranks_per_learner=hosts.local_size)
+    if _chosen_ranks(recipe) and not keeps_learners and hosts.nodes > 1:
+        _store(recipe, ranks_per_learner=math.gcd(*Counter(hosts.node_of).values()))
+
+
+def _sizes(described: list[str]) -> list[str]:
+    return sorted(host.rpartition(":")[2] for host in described)
 
 
 # Reading a stored recipe

@@ -44,7 +44,7 @@ def run_on(hosts, folder, words, fits, keeps_learners=True):
     topology_choice.reopen_on_other_hosts(recipe, placement, keeps_learners)
     topology_choice.settle(recipe, LARGE, placement.node_of)
     if topology_choice.depends_on_link(recipe, placement):
-        topology_choice.take_compression(recipe, float(fits), placement.size)
+        topology_choice.take_compression(recipe, fits if fits == "none" else float(fits), placement.node_of)
     topology_choice.conclude(recipe, placement)
     (folder / "config.yaml").write_text(recipe.text())
     return choice(recipe)
@@ -82,8 +82,54 @@ def test_other_options_may_rule_the_choice_out(options, expected):
     assert choice(started(f"--recipe fine-tune-resnet {options}")) == expected
 
 
-def test_unequal_hosts_keep_a_learner_on_each_rank():
-    assert choice(started("--recipe fine-tune-resnet", (0, 0, 0, 1, 1))) == QUARTERS
+@pytest.mark.parametrize(
+    ("hosts", "options", "fits", "expected"),
+    [
+        ("ab", "", "none", PAIRS),
+        ("ab", "", 32, ("matching", 32, None)),
+        ("ab", SGD, 32, ("matching", 32, None)),
+        ("ab", "--algo adpsgd", 32, PAIRS),
+        ("ab", "--set mix_moments=true", 32, PAIRS),
+        ("ab", "--set compression=16", 32, ("matching", 16, None)),
+        ("abc", "", "none", PAIRS),
+        ("abc", "", 16, ("doubling", 16, None)),
+        ("abc", "--set compression=16", 7, ("doubling", 16, None)),
+        ("abc", SGD, 16, ("matching", 16, None)),
+        ("aab", "", 16, ("matching", 16, None)),
+        ("aaaabb", "", 32, ("doubling", 32, 2)),
+        ("aaabb", "", 32, ("hierarchical", 32, None)),
+        ("aabb", SGD, 32, ("hierarchical", 32, None)),
+    ],
+)
+def test_any_hosts_fit_their_compression_and_resume_with_it(tmp_path, hosts, options, fits, expected):
+    command = f"--recipe fine-tune-resnet {options}"
+    assert run_on(hosts, tmp_path, command, fits) == expected
+    assert run_on(hosts, tmp_path, command, 256) == run_on(hosts, tmp_path, "", 256) == expected
+
+
+@pytest.mark.parametrize("again", ["", "--recipe fine-tune-resnet"])
+def test_single_ranks_choose_anew_on_other_hosts(tmp_path, again):
+    assert run_on("ab", tmp_path, "--recipe fine-tune-resnet", "none") == PAIRS
+    assert run_on("ac", tmp_path, again, 64) == ("matching", 64, None)
+    assert run_on("abcd", tmp_path, again, 16, keeps_learners=False) == ("doubling", 16, None)
+    assert choice(started(f"--recipe {tmp_path}/config.yaml", (0, 0))) == PAIRS
+    assert run_on("aaaa", tmp_path, again, 16) == PAIRS
+    assert run_on("abcd", tmp_path, again, 16) == ("doubling", 16, None)
+    assert run_on("aabb", tmp_path, again, 32) == ("matching", 32, 2)
+
+
+@pytest.mark.parametrize(
+    ("hosts", "chosen", "expected"),
+    [("ab", {}, PAIRS), ("aab", {}, PAIRS), ("aaaabb", {"topology": "hierarchical", "compression": 4}, QUARTERS)],
+)
+def test_a_run_that_has_never_measured_goes_on_as_it_began_on_hosts_with_other_names(tmp_path, hosts, chosen, expected):
+    keys = read("--recipe fine-tune-resnet").model_dump(mode="json") | chosen
+    keys["format"] = 20
+    keys["auto_keys"] = ["compression"] if chosen else []
+    keys["auto_choice"] = {"topology": "matching"} | chosen
+    keys["auto_hosts"] = [f"{name}:{hosts.count(name)}" for name in "ab"]
+    (tmp_path / "config.yaml").write_text(yaml.dump(keys))
+    assert run_on(hosts, tmp_path, "", 64) == run_on(hosts.upper(), tmp_path, "", 64) == expected
 
 
 def test_frozen_weights_do_not_count():

@@ -1,9 +1,9 @@
 """A training script whose task and network remember each pass.
 
-The network has WIDTH x WIDTH weights, and `topology: auto` makes each host one learner however few these are. FITS=N
-replaces the outcome of the link's measurement, which depends on timing. RANKS_PER_HOST divides the ranks of one
-torchrun among hosts. With AS_BUILT_IN the task passes for one of the project's own. With WRITES_WEIGHTS it
-leaves the ranks of a learner unequal.
+The network has WIDTH x WIDTH weights, and `topology: auto` makes each host one learner however few these are.
+FITS=N,N,... replaces the outcomes of the link's measurements, which depend on timing. The last one repeats.
+RANKS_PER_HOST divides the ranks of one torchrun among hosts. With AS_BUILT_IN the task passes for one of the project's
+own. With WRITES_WEIGHTS it leaves the ranks of a learner unequal.
 """
 
 import itertools
@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from horovod_dpsgd.algorithms import auto_topology, link_fit
-from horovod_dpsgd.training import Score, Task, main
+from horovod_dpsgd.training import Score, Task, link_choice, main
 
 WIDTH = int(os.environ.get("WIDTH", 200))
 CALLS = itertools.count(1)  # state that no run could restore
@@ -68,5 +68,9 @@ if __name__ == "__main__":
     if "AS_BUILT_IN" in os.environ:
         Counting.__module__ = "benchmarks.cv.mnist_task"
     if "FITS" in os.environ:
-        link_fit.least_compression = lambda *_: float(os.environ["FITS"])
+        *first, last = map(float, os.environ["FITS"].split(","))
+        outcomes = itertools.chain(first, itertools.repeat(last))
+        link_fit.least_compression = lambda *_: next(outcomes)
+        link_choice.REVIEWED_STEPS = (2, 3)
+        link_choice.LONGEST_PAUSE = 0
     main("", {"counting": Counting}, Path(__file__).parent, "counting")
