@@ -21,9 +21,10 @@ MEASURED = r"carries [\d.,]+ Mbit/s and a step computes for \S+ s, .* \(--set co
 
 @pytest.fixture
 def train(loaded_python, tmp_path):
-    def job(name, options="", variables="", hosts=2, ranks=2):
+    def job(name, options="", variables="", hosts=2, ranks=()):
         """Returns the result, with the output and with the large models that the first host has sent."""
-        launch = mpirun_on(",".join(f"host{number + 1}:{ranks}" for number in range(hosts)), ranks * hosts)
+        ranks = ranks or [2] * hosts
+        launch = mpirun_on(",".join(f"host{number}:{count}" for number, count in enumerate(ranks, 1)), sum(ranks))
         program = ["env", *variables.split(), loaded_python, str(find_program("counting_task.py")), *options.split()]
         done = run_on_host1([*THEN_COUNT, *launch, *program, f"--output={tmp_path / name}"], HUNG, hosts=hosts)
         assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
@@ -42,11 +43,11 @@ def outcome(result):
 @pytest.mark.parametrize(
     ("task", "ranks", "options"),
     [
-        ("TASK_REMEMBERS=1", 2, ""),
-        ("AS_BUILT_IN=1", 1, ""),
-        slow("AS_BUILT_IN=1", 2, ""),
-        slow("TASK_REMEMBERS=1", 1, "--set mix_after_update=true"),
-        slow("TASK_REMEMBERS=1", 2, "--set optimizer=sgd"),
+        ("TASK_REMEMBERS=1", (2, 2), ""),
+        ("AS_BUILT_IN=1", (2, 1), "--batch-size 12"),
+        slow("AS_BUILT_IN=1", (4, 2), "--batch-size 12"),
+        slow("TASK_REMEMBERS=1", (1, 1), "--set mix_after_update=true"),
+        slow("TASK_REMEMBERS=1", (3, 2), "--batch-size 10"),
     ],
 )
 def test_a_run_that_has_measured_equals_one_with_the_printed_option(train, task, ranks, options):

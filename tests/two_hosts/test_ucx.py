@@ -1,6 +1,7 @@
 """Jobs whose windows Open MPI gives to UCX, as it does with a Mellanox card. Here UCX is told to accept TCP."""
 
 import json
+import re
 from functools import partial
 from pathlib import Path
 
@@ -103,6 +104,15 @@ def test_a_large_model_crosses_by_quarters_and_resumes_exactly_after_sigterm(
     assert parts["heldout"] == whole["heldout"] and parts["consensus_distance"] == whole["consensus_distance"] > 0
     weights = 784 * hidden + hidden + hidden * 10 + 10
     assert 2 * parts["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 4, rel=0.01)  # two learners
+
+
+def test_the_link_is_measured_on_the_network_of_the_windows(loaded_python, tmp_path):
+    networks = ("--mca", "btl_tcp_if_include", "eth1", "-x", "UCX_NET_DEVICES=eth0")
+    then_count = ("sh", "-c", '"$@" && grep eth /proc/net/dev', "sh", "env", "FITS=256", "WIDTH=500")
+    program = (loaded_python, find_program("counting_task.py"), "--max-steps", 1, "--output", tmp_path)
+    output = under_ucx("ob1", TWO_NETWORKS, *networks, *then_count, *program, each=1)
+    models = {card: int(received) / 1e6 for card, received in re.findall(r"(eth\d): *(\d+)", output)}
+    assert models["eth1"] < 1 and models["eth0"] > 3
 
 
 @jobs("ucx", TWO_NETWORKS)
