@@ -142,6 +142,7 @@ learners = connect()
 assert not tcp.any_slows_down_when_idle({"10.77.0.3"}), "connections to other hosts than the job's do not count"
 tcp.SETTING.write_text("0")
 assert not has_idle_slowdown(learners)
+print("distant:", tcp.round_trip_seconds() >= 0.02)
 """
 
 
@@ -156,3 +157,4 @@ def test_a_distant_link_names_the_setting_for_idle_connections(loaded_python, tm
     script.write_text(on_each_host(f"ip route change 10.77.0.0/24 dev eth0 congctl {control}") + ADVICE)
     done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), loaded_python, str(script)], HUNG, rate=rate)
     assert done.returncode == 0 and done.stderr.count("tcp_slow_start_after_idle=0") == warnings, done.stderr
+    assert ("distant: True" in done.stdout) == bool(rate)
