@@ -17,6 +17,42 @@ from horovod_dpsgd.job.whereabouts import Script, Skip, Whereabouts
 SOON = 0.4  # seconds: the stall timeout of these tests; learners report their calls after half of it
 
 
+class Clock:
+    """Stands still until all threads that take part sleep, so that none is late however busy the machine is."""
+
+    def __init__(self):
+        self.now, self.threads, self.asleep = 1000.0, 1, 0
+        self.changed = threading.Condition()
+
+    def perf_counter(self):
+        return self.now
+
+    def sleep(self, _seconds):
+        with self.changed:
+            since = self.now
+            self.asleep += 1
+            self._tick_if_all_sleep()
+            self.changed.wait_for(lambda: self.now > since)
+
+    def leave(self):
+        with self.changed:
+            self.threads -= 1
+            self._tick_if_all_sleep()
+
+    def _tick_if_all_sleep(self):
+        if self.asleep == self.threads:
+            self.now, self.asleep = self.now + SOON / 100, 0
+            self.changed.notify_all()
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch):
+    clock = Clock()
+    for module in (waiting, whereabouts):
+        monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
 class Lists(Mailbox):
     """A mailbox made of a list of messages for each learner."""
 
@@ -55,8 +91,19 @@ def stall(job, call):
 
 def together(*work):
     """Runs these functions at the same time, and returns their results."""
-    with ThreadPoolExecutor() as pool:
-        return [each.result() for each in [pool.submit(each) for each in work]]
+    clock = waiting.time
+
+    def take_part(function):
+        try:
+            return function()
+        finally:
+            clock.leave()
+
+    clock.threads = len(work)
+    with ThreadPoolExecutor(len(work)) as pool:
+        results = list(pool.map(take_part, work))
+    clock.threads = 1
+    return results
 
 
 def test_those_who_wait_for_each_other_are_named_with_their_calls():
@@ -74,15 +121,11 @@ def test_the_outermost_call_counts():
         assert job.describe().startswith("rank 0 is in step();")
 
 
-def test_who_has_gone_on_is_elsewhere():
+def test_who_has_gone_on_is_elsewhere(clock):
     first, second = learners(2)
-    arrived = threading.Event()
-
-    def waits_and_goes_on():
-        with second.inside("step()"):
-            second.wait_for(arrived.is_set, late, SOON)
-
-    together(waits_and_goes_on, lambda: threading.Timer(0.7 * SOON, arrived.set).start())
+    arrival = clock.now + 0.7 * SOON
+    with second.inside("step()"):
+        second.wait_for(lambda: clock.now > arrival, late, SOON)
     assert stall(first, "averaged()").startswith("rank 0 is in averaged(); elsewhere: rank 1 on host1")
 
 
