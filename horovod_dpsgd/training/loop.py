@@ -17,6 +17,7 @@ from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import initial_model
 from horovod_dpsgd.training.step import TrainingStep
 from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.disks import Disks
 from horovod_dpsgd.training.storage.run_log import INTERRUPTED
 from horovod_dpsgd.training.task import Task
 
@@ -36,6 +37,7 @@ class Trainer:
         folder: The run folder, which gets the log, the checkpoints and the result.
         resume_from: The checkpoint to resume from. An elastic job finds its own.
         requests: What signals ask for, such as a checkpoint. An elastic job handles signals by itself.
+        disks: Which ranks see the same `folder`. By default all do.
     """
 
     def __init__(
@@ -46,11 +48,12 @@ class Trainer:
         folder: Path,
         resume_from: checkpoint.Manifest | None = None,
         requests: Requests | None = None,
+        disks: Disks | None = None,
     ) -> None:
         self.recipe = recipe
         self.task = task
         self.model = initial_model.make(recipe, task, learners, folder)
-        self.state = RunState(recipe, task, learners, folder, self.model)
+        self.state = RunState(recipe, task, learners, folder, self.model, disks)
         self.coordinator = coordinators.create(self.state, resume_from, requests)
         self._train_step = TrainingStep(self.state, self.coordinator)
         self._has_advised = False
@@ -166,6 +169,8 @@ class Trainer:
             if is_final and self._compared_part == "interim":
                 heldout = self._score("heldout", is_final)
             is_best = self.coordinator.keep_if_best(compared)
+            if is_final:
+                self.coordinator.keep_final_mean()
         self.coordinator.log_metrics(heldout.metrics())
         # The summary reports the final evaluation, but only `compared` is of the same samples as the initial one
         if not is_final or (self._evaluates_at_start and compared is not heldout):

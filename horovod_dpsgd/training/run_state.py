@@ -20,6 +20,7 @@ from horovod_dpsgd.training.same_heldout import HeldoutCheck
 from horovod_dpsgd.training.startup.task_checks import check_classes
 from horovod_dpsgd.training.storage import earlier_code
 from horovod_dpsgd.training.storage.best_model import BestModel
+from horovod_dpsgd.training.storage.disks import Disks
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Task
 
@@ -28,6 +29,7 @@ class RunState:
     """The state of a `Trainer`, which its coordinator advances, saves and restores.
 
     Attributes:
+        disks: Which ranks see the same `folder`.
         step: The number of steps that the job has taken, as of the end of the last interval.
         schedule: Returns the learning rate of a step.
         log: Writes the metrics and the progress. It is silent until `open_log` is called.
@@ -37,12 +39,15 @@ class RunState:
         heldout_check: Warns if evaluations show that the task's split differs between processes.
     """
 
-    def __init__(self, recipe: Recipe, task: Task, learners: Learners, folder: Path, model: nn.Module) -> None:
+    def __init__(
+        self, recipe: Recipe, task: Task, learners: Learners, folder: Path, model: nn.Module, disks: Disks | None = None
+    ) -> None:
         self.recipe = recipe
         self.task = task
         self.learners = learners
         self.folder = folder
         self.model = model
+        self.disks = disks or Disks.shared(learners.fixed_group)
 
         self.step = 0
         self.total_steps = recipe.total_steps(task.samples)
@@ -80,7 +85,7 @@ class RunState:
     def begin(self) -> None:
         """Start the clocks and the measurements. Call it before the first step, after any checkpoint is loaded."""
         self.best.begin(self.step)
-        if self.recipe.has_model_file and self.learners.fixed_group.rank == 0:
+        if self.recipe.has_model_file and self.disks.is_keeper:
             earlier_code.update(self.folder, self.task, self.model, self.step)
         self.timeline.restart()
         if self.recipe.device == "cuda":

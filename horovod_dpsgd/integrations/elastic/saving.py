@@ -20,6 +20,7 @@ from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
+from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sync
 
 log = logging.getLogger(__name__)
@@ -155,8 +156,7 @@ def note_checkpoint(accelerator: Any, folder: Path) -> None:
 
 def _delete(*folders: Path) -> None:
     for folder in folders:
-        with suppress(FileNotFoundError):
-            shutil.rmtree(folder)
+        retention.delete(folder, shutil.rmtree)
 
 
 def _move(partial: Path, folder: Path) -> None:

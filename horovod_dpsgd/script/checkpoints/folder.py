@@ -148,7 +148,7 @@ class CheckpointFolder:
             raise CheckpointError(f"another run has saved {foreign[0]} meanwhile: give each run a folder of its own")
         older = [path for path, count in files.items() if count < batches and path.name.startswith(prefix)]
         for path in self.path.glob(f".{prefix}*"):
-            path.unlink(missing_ok=True)
+            retention.delete(path)
         requested = [path for path in older if not self._is_temporary(path)]
         if 0 < self._keep <= len(requested):  # what is older still was left by learners that have gone
             self._delete(local_files.NAME, files[requested[-self._keep]] - 1)
@@ -159,16 +159,16 @@ class CheckpointFolder:
         are_temporary = {old: self._is_temporary(old) for old in reversed(older)}
         surplus = retention.surplus(are_temporary, self._keep, TEMPORARY in state)
         for old in set(surplus) - set(older[-1:]):  # first, so that the disk needs no room for one more
-            old.unlink(missing_ok=True)
+            retention.delete(old)
         write_state(path, state | {"job": self._job}, must_load=True)
         for old in set(surplus) & set(older[-1:]):
-            old.unlink(missing_ok=True)
+            retention.delete(old)
         return path
 
     def _delete(self, pattern: re.Pattern[str], up_to: int) -> None:
         for path, count in self._files(pattern).items():
             if count <= up_to and (pattern is CLAIM or not self._is_of_another_run(path)):
-                path.unlink(missing_ok=True)
+                retention.delete(path)
 
     def _save_mean(self, state: dict[str, Any], batches: int) -> Path | None:
         files = self._files(NAME)
@@ -183,7 +183,7 @@ class CheckpointFolder:
                 log.warning("step %d is not saved: a checkpoint in %s has seen more training", state["step"], self.path)
             return None
         for abandoned in [path for path, count in self._files(PARTIAL).items() if count <= batches]:
-            abandoned.unlink(missing_ok=True)
+            retention.delete(abandoned)
         return self._write(self._mean_file(batches), state, list(files))
 
     def has_checkpoint(self, batches: int) -> bool:

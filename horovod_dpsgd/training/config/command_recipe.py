@@ -33,7 +33,7 @@ def read_recipe(
     """Return the recipe of a command line; a resumed run has the one in its folder by default.
 
     Args:
-        of_job: The recipe of the other learners of an elastic job, which stands in for that file.
+        of_job: The recipe that other hosts of the job have, which stands in for that file.
     """
     if args.resume_average and not args.resume:
         raise RecipeError("--resume-average needs --resume")
@@ -95,7 +95,7 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
         topology_choice.withdraw_doubling(stored)
         topology_choice.withdraw_doubling(recipe)
     recipe.is_topology_named = overrides.get("topology", AUTO) != AUTO
-    if not of_job:  # else joining compares them
+    if not (of_job and is_elastic()):  # else joining compares them
         check_resumable(stored, recipe)
     return recipe
 

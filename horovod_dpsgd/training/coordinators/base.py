@@ -182,6 +182,9 @@ class Coordinator(ABC):
         state = self.state
         return state.best.update(state.step, heldout, state.model, self.task)
 
+    def keep_final_mean(self) -> None:  # noqa: B027 (optional)
+        """Save the model, which holds the mean at the end of the run, unless the last checkpoint gives that."""
+
     @abstractmethod
     def save_if_due(self) -> None:
         """Call it after each interval, when that is logged and evaluated."""

@@ -8,16 +8,19 @@ import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, cast
 
+from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.pytorch import timeline
-from horovod_dpsgd.system.checkpoint_files import CheckpointError
+from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
+from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training import link_choice
 from horovod_dpsgd.training.config import topology_choice
@@ -26,8 +29,8 @@ from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupt
 from horovod_dpsgd.training.evaluation import Heldout, own_are_averaged
 from horovod_dpsgd.training.result import counted, measurements_of, staleness
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.storage import checkpoint, frozen_base, model_folder, upgrade
-from horovod_dpsgd.training.storage.run_log import RESULT
+from horovod_dpsgd.training.storage import checkpoint, common_tensors, frozen_base, model_folder, upgrade
+from horovod_dpsgd.training.storage.run_log import CONFIG, RESULT
 from horovod_dpsgd.training.task import Part
 
 SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations
@@ -178,7 +181,8 @@ class FixedCoordinator(Coordinator):
         state = self.state
         learners = self.learners.without_timeout()
         state.best.wait()  # a run that resumes from here does not repeat the evaluation
-        saved = {"algorithm": self._algorithm_state(), **state.state_dict()}
+        saved = self._leave_out_common({"algorithm": self._algorithm_state(), **state.state_dict()})
+        checkpoint.on_all_or_none(self._copy_recipe, learners)
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
         is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
         self._last_good = checkpoint.save(
@@ -192,7 +196,43 @@ class FixedCoordinator(Coordinator):
             members=members(self.recipe, learners.node_of),
             write_shards=self._shard_writer(),
             last_good=self._last_good,
+            disks=state.disks,
         )
+
+    def _copy_recipe(self) -> None:
+        """Let the folder of each further disk hold a run that can be resumed without the first."""
+        if self.state.disks.is_keeper and not self.is_first:
+            write_whole(self.state.folder / CONFIG, self.recipe.text())
+
+    def _leave_out_common(self, saved: dict[str, Any]) -> dict[str, Any]:
+        """Return this rank's state without the tensors that the first rank of this learner writes."""
+        if self._ranks_of_learner is None:
+            return saved
+        return common_tensors.leave_out(saved, self._ranks_of_learner)
+
+    @cached_property
+    def _ranks_of_learner(self) -> Learners | None:
+        """This learner's ranks on this disk, or None if no learner has several with a whole model. Collective."""
+        ranks_by_learner = members(self.recipe, self.learners.node_of)
+        if self.recipe.shard_model or len(ranks_by_learner) == self.learners.size:
+            return None
+        (own,) = (ranks for ranks in ranks_by_learner if self.learners.rank in ranks)
+        return self.learners.without_timeout().among([rank for rank in own if rank in self.state.disks.own_ranks])
+
+    def keep_final_mean(self) -> None:
+        state = self.state
+        last = self._last_good
+        if not last or checkpoint.step_of(last) != state.step:
+            return
+
+        def write() -> None:
+            if self.is_first and last.exists() and checkpoint.Manifest.read(last).disks:
+                mean = {"model": state.model.state_dict()}
+                frozen_base.leave_out(mean, model_folder.base_weights(state.folder, state.model), None)
+                write_state(last / checkpoint.MEAN, copy_state(mean))
+
+        if not state.disks.is_shared:
+            checkpoint.on_all_or_none(write, self.learners.without_timeout())
 
     def _algorithm_state(self) -> dict[str, Any]:
         """Return the algorithm's state for this rank's file of a checkpoint, without LoRA's frozen base."""
@@ -219,7 +259,7 @@ class FixedCoordinator(Coordinator):
             saved = self._read_mean(manifest)
             saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
-            self.resume_remark = f", from the mean model of {counted(manifest.learners, 'rank')}"
+            self.resume_remark = f", from the mean model of {counted(len(manifest.ranks_in_job()), 'rank')}"
         state.load_state_dict(upgrade.run_state(saved))
         if self.must_fit_to_link:  # loading would send a message, whose size suited the last link
             cast(DPSGD, self.algorithm).exchange.postpone()

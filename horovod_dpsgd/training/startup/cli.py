@@ -30,6 +30,7 @@ from horovod_dpsgd.training.coordinators.elastic import check_recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.start import make_task, prepare
+from horovod_dpsgd.training.storage import other_disks
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 __all__ = ["TaskFactory", "main", "make_task"]
@@ -69,8 +70,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
         learners, recipe = _join_elastic_job(args, checked_recipe)
         handling_signals = nullcontext()  # `checkpointing()` does it there
     else:
-        recipe = checked_recipe()
-        learners = _connect_fixed_group(recipe)
+        learners, recipe = _connect_fixed_group(args, checked_recipe)
         handling_signals = requests.listening()
     learners = replace(learners, stall_timeout=recipe.stall_timeout)
 
@@ -86,13 +86,22 @@ def _reporting_errors() -> AbstractContextManager[None]:
     return exit_on_user_error(speaks=environment_local_rank() == 0)
 
 
-def _connect_fixed_group(recipe: Recipe) -> Learners:
-    """Connect the ranks that mpirun or torchrun has started, and divide the host's cores among them."""
+def _connect_fixed_group(args: Namespace, checked_recipe: Callable[..., Recipe]) -> tuple[Learners, Recipe]:
+    """Connect the ranks that mpirun or torchrun has started, and divide the host's cores among them.
+
+    Args:
+        args: The command line.
+        checked_recipe: Reads this host's recipe, or the run's if it is given that as text.
+    """
+    # Without a shared folder, a host that resumes may lack the run's recipe, or have an outdated one
+    recipe = None if args.resume and args.output else checked_recipe()
     with _reporting_errors():
         learners = connect()
+        if recipe is None:
+            recipe = checked_recipe(other_disks.stored_recipe(args.output, learners))
         recipe.check_launcher(learners.group.uses_mpi)
     hardware.use_threads(replace(learners, stall_timeout=recipe.stall_timeout))
-    return learners
+    return learners, recipe
 
 
 def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) -> tuple[Learners, Recipe]:

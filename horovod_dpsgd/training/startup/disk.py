@@ -11,7 +11,7 @@ from horovod_dpsgd.training.storage import best_model, frozen_base, model_folder
 
 
 def check(state: RunState) -> None:
-    """Call it on one rank. It counts only weights and moments, and does not see quotas."""
+    """Call it on one rank of each disk. It counts only weights and moments, and does not see quotas."""
     recipe = state.recipe
     count = _most_checkpoints(state)
     if not count:
@@ -49,9 +49,10 @@ def _most_checkpoints(state: RunState) -> int:
 
 
 def _stored_models(state: RunState) -> int:
-    if not state.recipe.shard_model:
-        return state.learners.size
-    return 1 if state.recipe.algo == "ssgd" else len(members(state.recipe, state.learners.node_of))
+    if state.recipe.shard_model and state.recipe.algo == "ssgd":
+        return 1
+    on_disk = set(state.disks.own_ranks)
+    return sum(not on_disk.isdisjoint(ranks) for ranks in members(state.recipe, state.learners.node_of))
 
 
 def _stored_bytes(run: Path) -> int:

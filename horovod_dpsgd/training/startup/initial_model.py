@@ -55,7 +55,7 @@ def make(recipe: Recipe, task: Task, learners: Learners, folder: Path) -> nn.Mod
         return model
 
     model = ranks.all_or_none(make_on_device, "making the model")
-    if recipe.init_from and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
+    if recipe.init_from and not recipe.stored_run and not ranks.by_first(partial(run_folder.has_checkpoint, folder)):
         place = best_model.follow_set_aside(recipe.init_from, folder)
         whole = make_whole() if recipe.shard_model and ranks.rank == 0 else model
         ranks.without_timeout().by_first(partial(_load_earlier_run, whole, task, place))

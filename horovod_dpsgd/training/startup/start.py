@@ -2,10 +2,9 @@
 
 import argparse
 import os
-import secrets
 import time
 import zlib
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -25,11 +24,19 @@ from horovod_dpsgd.training.startup import batch_norm, device, disk, kernels, sa
 from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import base_files, best_model, checkpoint, earlier_runs, model_folder, run_folder
+from horovod_dpsgd.training.storage import (
+    base_files,
+    best_model,
+    checkpoint,
+    common_checkpoint,
+    earlier_runs,
+    model_folder,
+    other_disks,
+    run_folder,
+)
+from horovod_dpsgd.training.storage.disks import Disks
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
-
-SHARED_FOLDER_TIMEOUT = 10.0
 
 
 def prepare(
@@ -50,13 +57,16 @@ def prepare(
         topology_choice.fit_to_hosts(recipe, learners.node_of)
         members(recipe, learners.node_of)  # which raises before a folder is made
 
-    folder, marker = ranks.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume), job))
-    _check_shared(marker, ranks)
-    manifest = _newest_checkpoint(folder, recipe, ranks, args.resume_average) if args.resume else None
+    folder = ranks.by_first(partial(_open_folder, recipe, learners.size, args.output, bool(args.resume), job))
+    disks = Disks.find(folder, ranks)
+    if not disks.is_shared:
+        _open_other_disks(folder, recipe, disks, bool(args.resume), is_elastic=bool(leader))
+    manifest = _newest_checkpoint(folder, recipe, disks, args.resume_average) if args.resume else None
+    other_disks.complete(folder, disks)
     if not leader:
         keeps_learners = manifest is not None and manifest.fits(members(recipe, learners.node_of))
         topology_choice.reopen_on_other_hosts(recipe, learners, keeps_learners)
-    if ranks.by_first(lambda: os.path.exists(folder / CONFIG) and run_folder.has_checkpoint(folder)):
+    if any(disks.by_keepers(partial(_holds_run, folder)).values()):
         recipe.stored_run = folder
     elif recipe.init_from:  # other hosts need not have that run
         recipe.trained_before = ranks.by_first(partial(earlier_runs.trained_before, recipe))
@@ -71,18 +81,22 @@ def prepare(
         check_consistency(learners, recipe)  # now with the modules that the task has imported
         if args.resume and _has_ended(folder, recipe, task, manifest, learners):
             if manifest and manifest.data and task.continues(manifest.data):
-                ranks.by_first(partial(_restore_files, folder, recipe, task))
+                disks.by_keepers(partial(_restore_files, folder, recipe, task))
             return None
-    trainer = Trainer(recipe, task, learners, folder, manifest, requests)
+    trainer = Trainer(recipe, task, learners, folder, manifest, requests, disks)
     if recipe.amp:
         kernels.check_recurrent_layers(trainer.model, warn_once)
-    ranks.by_first(partial(base_files.store, folder, recipe))
+    disks.by_keepers(partial(base_files.store, folder, recipe))
     if leader:
         job_recipe.share(leader, recipe)  # now that it is settled
     else:
-        ranks.by_first(partial(run_folder.write_task, folder, task, trainer.model))
-        ranks.by_first(partial(disk.check, trainer.state))
+        disks.by_keepers(partial(run_folder.write_task, folder, task, trainer.model))
+        disks.by_keepers(partial(disk.check, trainer.state))
     return trainer
+
+
+def _holds_run(folder: Path) -> bool:
+    return os.path.exists(folder / CONFIG) and run_folder.has_checkpoint(folder)
 
 
 def _restore_files(folder: Path, recipe: Recipe, task: Task) -> None:
@@ -90,17 +104,23 @@ def _restore_files(folder: Path, recipe: Recipe, task: Task) -> None:
     run_folder.write_task(folder, task, model)
 
 
-def _newest_checkpoint(folder: Path, recipe: Recipe, ranks: Learners, may_average: bool) -> checkpoint.Manifest | None:
-    manifest = checkpoint.newest(folder / "checkpoints", say, ranks)
+def _newest_checkpoint(folder: Path, recipe: Recipe, disks: Disks, may_average: bool) -> checkpoint.Manifest | None:
+    ranks = disks.learners
+    manifest = common_checkpoint.find(folder / "checkpoints", disks, say, may_average)
     if not manifest or may_average:
         return manifest
     if manifest.learners != ranks.size:
-        problem = f"was saved by {manifest.learners} ranks, but this job has {ranks.size}"
+        problem = f"was saved by {manifest.learners} ranks, but this job has {ranks.size}:"
     elif manifest.is_sharded and not manifest.fits(members(recipe, ranks.node_of)):
-        problem = f"was sharded over the ranks {manifest.members}, but this job groups its ranks differently"
+        problem = f"was sharded over the ranks {manifest.members}, but this job groups its ranks differently:"
+    elif away := manifest.ranks_without_own_file():
+        problem = (
+            f"has no file of rank {away[0]} on {ranks.hosts[away[0]]}. To resume exactly, list the hosts in their "
+            "earlier order, or copy the file there. Otherwise"
+        )
     else:
         return manifest
-    raise RecipeError(f"{manifest.folder} {problem}: --resume-average starts them from the mean")
+    raise RecipeError(f"{manifest.folder} {problem} --resume-average starts them from the mean")
 
 
 def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: Path) -> Task:
@@ -165,8 +185,8 @@ def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, s
     return steps if done >= total or result["ended"] == "diverged" else None
 
 
-def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool, job: str = "") -> tuple[Path, Path]:
-    """Make the run folder if needed, and lock it. Return it, and a new file in it for `_check_shared`."""
+def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool, job: str = "") -> Path:
+    """Choose the run folder, make it if needed, and lock it."""
     fitted = recipe.model_copy()
     fitted.fit_batch(size)
     fitted.check_learners(size, resumed=resume and os.path.exists(f"{output}/{CONFIG}"))
@@ -175,38 +195,30 @@ def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool, j
     else:
         suffix = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
     folder = output or Path("runs", f"{recipe.task}-{recipe.algo}-{suffix}")
-    marker = folder / f".seen-by-all-{secrets.token_hex(8)}"
+    _claim(folder, resume, job)
+    return folder
+
+
+def _claim(folder: Path, resume: bool, job: str = "") -> None:
     try:
         with run_folder.writing(folder) if job else nullcontext():
             run_folder.claim(folder, resume, job)
             if not os.path.exists(folder / CONFIG):
                 best_model.set_aside_foreign(folder)
-        marker.touch()
     except OSError as error:
         raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
-    return folder, marker
 
 
-def _check_shared(marker: Path, learners: Learners) -> None:
-    """Raise RecipeError, on all learners, unless all see this new file, and remove it. Collective."""
-    seen = learners.gather(_appears(marker))
-    if learners.rank == 0:
-        marker.unlink()
-    if not all(seen):
-        host = learners.hosts[seen.index(False)]
-        raise RecipeError(f"{host} does not see {marker.parent}: --output must be on a shared file system")
-
-
-def _appears(path: Path) -> bool:
-    """Return whether the path exists, or appears while a network file system's cache may be out of date."""
-    end = time.monotonic() + SHARED_FOLDER_TIMEOUT
-    while not path.exists():
-        if time.monotonic() > end:
-            return False
-        with suppress(OSError):
-            os.listdir(path.parent)  # refreshes the cache
-        time.sleep(0.1)
-    return True
+def _open_other_disks(folder: Path, recipe: Recipe, disks: Disks, resume: bool, is_elastic: bool) -> None:
+    """Lock the run folders of the hosts that do not see rank 0's. Collective. Raises UserError."""
+    ranks = disks.learners
+    problem = f"{ranks.hosts[disks.keepers[1]]} does not see {folder} of {ranks.hosts[0]}"
+    if recipe.shard_model or is_elastic:
+        who = "the ranks of an elastic learner" if is_elastic else "the checkpoints of shard_model"
+        raise RecipeError(f"{problem}: {who} need --output on a shared file system")
+    disks.by_keepers(lambda: _claim(folder, resume) if ranks.rank else None)
+    if ranks.rank == 0:
+        say(f"{problem}, so each host keeps its own checkpoints. The logs and the model will be on {ranks.hosts[0]}")
 
 
 def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:

@@ -1,4 +1,4 @@
-"""Create and lock a run's folder. The hosts of a fixed group share one, and those of an elastic job may or may not."""
+"""Create and lock a run's folder. The hosts of a job may share one, or have one each."""
 
 import fcntl
 import json

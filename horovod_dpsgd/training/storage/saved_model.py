@@ -67,13 +67,33 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
         if saved:
             origin = f"the model after step {saved.step}, from {', '.join(map(str, saved.files))}"
             return SavedModel(*saved.mean_model(), saved.step, saved.run, origin)
-    if len(places) > 1:
-        raise UserError(f"none of {', '.join(map(str, places))} holds a script's checkpoint")
-    manifest = _manifest(first if _has_manifest(first) else run / "checkpoints", step)
-    left_out = checkpoint.read(manifest, 0, with_base=False)["algorithm"].get("left_out", {})
-    whose = "the model" if manifest.learners == 1 else f"the mean model of {manifest.learners} ranks"
+    parts = _parts(places, step)
+    manifest = parts[0]
+    left_out = checkpoint.read(manifest, manifest.ranks_here()[0], with_base=False)["algorithm"].get("left_out", {})
+    ranks = len({rank for part in parts for rank in part.ranks_here()})
+    if any((part.folder / checkpoint.MEAN).exists() for part in parts):
+        ranks = manifest.learners
+    whose = "the model" if manifest.learners == 1 else f"the mean model of {ranks} ranks"
+    if ranks < manifest.learners:
+        whose = f"the mean model of {ranks} of the {manifest.learners} ranks"
     origin = f"{whose} after step {manifest.step}"
-    return SavedModel(checkpoint.mean_model(manifest), left_out, manifest.step, run, origin)
+    return SavedModel(checkpoint.mean_model(*parts), left_out, manifest.step, run, origin)
+
+
+def _parts(places: list[Path], step: int | None) -> list[Manifest]:
+    """Return one checkpoint of a fixed group in each place: that of `step`, or else the newest that all have."""
+    folders = [place if _has_manifest(place) else run_around(place) / "checkpoints" for place in places]
+    if len(places) == 1:
+        return [_manifest(folders[0], step)]
+    if not any(_has_manifest(folder) or checkpoint.folders(folder) for folder in folders):
+        raise UserError(f"none of {', '.join(map(str, places))} holds a script's checkpoint")
+    if step is None:
+        step = min(_manifest(folder, None).step for folder in folders)
+    parts = [_manifest(folder, step) for folder in folders]
+    for part in parts:
+        if part.files != parts[0].files:
+            raise UserError(f"{parts[0].folder} and {part.folder} are not parts of one checkpoint")
+    return parts
 
 
 def data_fingerprint(run: Path) -> dict[str, float]:
@@ -129,7 +149,7 @@ def _is_elastic(run: Path) -> bool:
 
 def _has_manifest(folder: Path) -> bool:
     """Return whether the folder is one checkpoint of a training command in a fixed group."""
-    return (folder / checkpoint.MANIFEST).exists() and (folder / checkpoint.file_name(0)).exists()
+    return (folder / checkpoint.MANIFEST).exists() and any(folder.glob("learner-[0-9][0-9][0-9].pt"))
 
 
 def _manifest(folder: Path, step: int | None) -> Manifest:

@@ -160,6 +160,7 @@ def manifest(keys: Keys, path: Path) -> Keys:
         13: _adding(temporary=False),
         17: _adding(sharded_over=None),
         18: _manifest_to_18,
+        21: _adding(disks=None),
     }
     return _apply(steps, keys, path)
 

@@ -112,7 +112,7 @@ def test_a_read_error_does_not_set_a_run_back_to_an_older_checkpoint(tmp_path, m
         raise OSError(errno.EIO, "Input/output error")
 
     save_steps(tmp_path, 1, 2)
-    monkeypatch.setattr(checkpoint, "sha256", fail)
+    monkeypatch.setattr("horovod_dpsgd.training.storage.manifest.sha256", fail)
     with pytest.raises(DataError, match=r"step-00000002.*cannot be read"):
         checkpoint.newest(tmp_path, pytest.fail)
 
@@ -313,6 +313,12 @@ def test_resume_passes_over_a_damaged_checkpoint(mpirun, tmp_path):
     assert "step-00000016 is damaged and skipped" in resumed.stderr
     assert "resuming after step 8" in resumed.stdout + resumed.stderr
     assert_equal(tmp_path / "whole", tmp_path / "parts", 20, 2)
+
+
+@pytest.mark.mpi
+@pytest.mark.parametrize("launcher", ["mpirun", slow("torchrun")])
+def test_hosts_need_no_shared_folder(request, launcher, tmp_path):
+    request.getfixturevalue(launcher)(4, find_program("separate_disks.py"), tmp_path)
 
 
 @pytest.mark.mpi

@@ -77,3 +77,21 @@ def test_the_start_compares_the_disk_with_two_checkpoints_and_the_best_model(
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=free, free=free))
     disk.check(trainer.state)
     assert ("has room for" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize("obstacle", ["link", "open file"])
+def test_an_old_checkpoint_that_cannot_be_deleted_blocks_no_save(tmp_path, obstacle, monkeypatch, caplog):
+    def busy(_folder):
+        raise OSError(errno.EBUSY, "Device or resource busy")
+
+    folder = tmp_path / "checkpoints"
+    save_steps(folder, 1, 2)
+    old = folder / "step-00000001"
+    if obstacle == "link":
+        old.symlink_to(old.rename(tmp_path / "moved"))
+    else:
+        monkeypatch.setattr(shutil, "rmtree", busy)
+    for step in (3, 4):
+        checkpoint.save(folder, step, state(step), OneLearner(), 2, last_good=checkpoint.folder_of(folder, step - 1))
+    assert list(map(checkpoint.step_of, checkpoint.folders(folder))) == ([4, 3, 1] if obstacle == "link" else [4, 3])
+    assert caplog.text.count(f"the old checkpoint {old} is not deleted") == 1

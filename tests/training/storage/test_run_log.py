@@ -11,6 +11,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from support.checkpoints import OneLearner
 from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
 from tensorboard.summary.writer import event_file_writer
 
@@ -18,6 +19,7 @@ from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup import start
+from horovod_dpsgd.training.storage.disks import Disks
 from horovod_dpsgd.training.storage.run_log import RESULT, RunLog, SilentRunLog
 
 RECIPE = Recipe(task="mnist", model="mlp", lr=0.5, batch_size=100, max_steps=40, data_dir="/data", betas=(0.8, 0.9))
@@ -126,7 +128,7 @@ def test_a_run_folder_that_takes_no_new_files_is_named(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Path, "touch", read_only)
     with pytest.raises(RecipeError, match=f"^cannot write to {tmp_path}: Permission denied$"):
-        start._open_folder(RECIPE, 1, tmp_path, resume=False)
+        Disks.find(tmp_path, OneLearner())
 
 
 def test_config_reloads_as_the_same_recipe(tmp_path):

@@ -1,0 +1,150 @@
+"""Name and list the checkpoints of a fixed group, read their manifests, and check the files that these name."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection
+from dataclasses import dataclass, replace
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.system.files import is_half_moved, sha256
+from horovod_dpsgd.training.storage import upgrade
+
+MANIFEST = "manifest.json"
+NAME = re.compile(r"step-\d{8,}")
+SHARD_FILE = re.compile(r"shards/\w+/(\.metadata|\w+\.distcp)")
+
+
+@dataclass(frozen=True)
+class Manifest:
+    """The manifest of a checkpoint.
+
+    Attributes:
+        learners: The number of ranks that have saved it.
+        files: Size in bytes and SHA-256 by file name.
+        data: The data set's fingerprint.
+        members: The ranks of each learner, or None if that was not recorded.
+        is_sharded: Whether the ranks of a learner have sharded its model.
+        disks: The host and the ranks of each folder that got a part of the files. None if one folder got all.
+        readable: For each rank of the job that has found it, the saved ranks whose files it can read. None: all.
+    """
+
+    folder: Path
+    step: int
+    learners: int
+    files: dict[str, tuple[int, str]]
+    data: dict[str, Any]
+    is_temporary: bool = False
+    members: list[list[int]] | None = None
+    is_sharded: bool = False
+    disks: list[tuple[str, list[int]]] | None = None
+    readable: list[list[int]] | None = None
+
+    @classmethod
+    def read(cls, folder: Path) -> Manifest:
+        """Read a checkpoint's manifest. Raises ValueError if it is missing or damaged, and DataError if too new."""
+        try:
+            keys = upgrade.manifest(json.loads((folder / MANIFEST).read_text()), folder)
+            files = {str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()}
+            step = int(keys["step"])
+            learners = int(keys["learners"])
+            data = dict(keys["data"])
+            disks = keys["disks"] and [(str(host), list(ranks)) for host, ranks in keys["disks"]]
+            layout = keys["members"], keys["sharded"], disks
+            manifest = cls(folder, step, learners, files, data, keys["temporary"], *layout)
+        except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+            raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
+        own_files = {name for name in files if not SHARD_FILE.fullmatch(name)}
+        if own_files != {file_name(rank) for rank in range(manifest.learners)}:
+            raise ValueError(f"{MANIFEST} does not name the files of {manifest.learners} ranks")
+        return manifest
+
+    def fits(self, members: list[list[int]]) -> bool:
+        """Return whether each rank of a job can resume from its own state. `members` are the ranks of each learner."""
+        if self.learners != sum(map(len, members)):
+            return False
+        if self.ranks_without_own_file():
+            return False
+        if self.members is None:
+            return True
+        if self.is_sharded:
+            return self.members == members
+        # The ranks of a learner must have the same model. So learners may be split, but not mixed
+        earlier_group: dict[int, frozenset[int]] = {}
+        for ranks in self.members:
+            earlier_group.update(dict.fromkeys(ranks, frozenset(ranks)))
+        return all(earlier_group[ranks[0]].issuperset(ranks) for ranks in members)
+
+    def ranks_here(self) -> list[int]:
+        """Return the ranks whose files belong into this folder: those of every disk of which it has any."""
+        if not self.disks:
+            return list(range(self.learners))
+        names = {path.name for path in self.folder.glob("*")}
+        present = [ranks for _, ranks in self.disks if names & set(map(file_name, ranks))]
+        return sorted(chain.from_iterable(present))
+
+    def ranks_in_job(self) -> list[int]:
+        """Return the ranks whose files some rank of the job can read."""
+        if self.readable is None:
+            return list(range(self.learners))
+        return sorted(set(chain.from_iterable(self.readable)))
+
+    def ranks_without_own_file(self) -> list[int]:
+        """Return the ranks of the job whose disks lack the files of their numbers."""
+        return [rank for rank, saved in enumerate(self.readable or ()) if rank not in saved]
+
+    def hosts_beside(self, ranks: Collection[int]) -> str:
+        """Name the hosts that have saved other ranks than these."""
+        return ", ".join(host for host, saved in self.disks or () if not set(saved) <= set(ranks))
+
+    def of_model(self) -> Manifest:
+        """Return the manifest of only those files that `mean_model` reads."""
+        if not self.is_sharded:
+            return self
+        names = [name for name in self.files if name == file_name(0) or name.startswith("shards/model/")]
+        return replace(self, files={name: self.files[name] for name in names})
+
+    def damage(self, share: int = 0, shares: int = 1) -> str | None:
+        """Return what is wrong with this folder's files, or None. Checks every `shares`-th from `share` on.
+
+        Raises DataError if one cannot be read. That does not show that it is damaged: errors of NFS and Lustre pass.
+        """
+        names = list(map(file_name, self.ranks_here())) if self.disks else sorted(self.files)
+        if not names:
+            return "it has no rank's file"
+        for name in names[share::shares]:
+            path = self.folder / name
+            size, digest = self.files[name]
+            try:
+                if path.stat().st_size != size:
+                    return f"{name} has {path.stat().st_size} bytes and not {size}"
+                if sha256(path) != digest:
+                    return f"{name} has changed since it was written (wrong SHA-256)"
+            except (FileNotFoundError, IsADirectoryError) as error:
+                return f"{name}: {error.strerror}"
+            except OSError as error:
+                raise DataError(f"{path} cannot be read. Check the disk, and try again: {error.strerror}") from None
+        return None
+
+
+def file_name(rank: int) -> str:
+    return f"learner-{rank:03d}.pt"
+
+
+def folder_of(checkpoints: Path, step: int) -> Path:
+    """Return the folder of the checkpoint of `step`."""
+    return checkpoints / f"step-{step:08d}"
+
+
+def step_of(folder: Path) -> int:
+    return int(folder.name.removeprefix("step-"))
+
+
+def folders(folder: Path) -> list[Path]:
+    """Return the checkpoints' folders, the newest first. Other files are ignored."""
+    named = (path for path in folder.glob("step-*") if NAME.fullmatch(path.name))
+    return sorted((path for path in named if not is_half_moved(path)), key=step_of, reverse=True)

@@ -1,0 +1,142 @@
+"""Two learners of two ranks share no folder, and lose, swap and reuse disks: separate_disks.py FOLDER.
+
+A rank's working directory stands for its host's disk.
+"""
+
+import contextlib
+import io
+import json
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.training import Score, Task, main
+from horovod_dpsgd.training.startup import cli
+from horovod_dpsgd.training.storage import checkpoint, disks, saved_model
+
+RECIPE = """{task: sines, model: mlp, optimizer: adamw, lr: 0.01, batch_size: 16, topology: matching, compression: 16,
+             ranks_per_learner: 2, checkpoint_every: 2, keep: 2, eval_own: false, device: cpu, max_steps: 6}"""
+
+
+class Sines(Task):
+    data, samples, class_names = "sines", 256, ("first", "second")
+
+    def __init__(self, *_):
+        self.x = torch.randn(256, 2)
+
+    def make_model(self):
+        layers = torch.nn.Linear(2, 256), torch.nn.BatchNorm1d(256), torch.nn.Dropout(), torch.nn.Linear(256, 256)
+        return torch.nn.Sequential(*layers, torch.nn.Linear(256, 2))
+
+    def train_batches(self, indices):
+        return ((self.x[chosen],) for chosen in indices)
+
+    def shard_batches(self, part, shard, shards):
+        yield (self.x[shard:16:shards],)
+
+    def loss(self, model, batch):
+        return (model(batch[0]) - batch[0].sin()).square().mean()
+
+    def score(self, model, batch):
+        return Score(float(self.loss(model, batch)) * len(batch[0]), None, len(batch[0]))
+
+
+def train(run, options="", on=("a", "b")):
+    """Return what the ranks have said. `on` are the disks of the two learners."""
+    disk = top / on[ranks.rank // 2]
+    disk.mkdir(exist_ok=True)
+    os.chdir(disk)
+    sys.argv[1:] = ["--output", run, *options.split()]
+    ranks.barrier()
+    with contextlib.redirect_stderr(io.StringIO()) as said, contextlib.redirect_stdout(said):
+        main("", {"sines": Sines}, top, "sines")
+    return "".join(ranks.gather(said.getvalue()))
+
+
+def refused(pattern, *arguments, **keys):
+    with pytest.raises(UserError, match=pattern):
+        train(*arguments, **keys)
+
+
+def once(function, *paths):
+    ranks.barrier()
+    if ranks.rank == 0:
+        function(*(top / path for path in paths))
+    ranks.barrier()
+
+
+def copy(run, name):
+    for disk in "ab":
+        once(shutil.copytree, f"{disk}/{run}", f"{disk}/{name}")
+
+
+def heldout(path):
+    return json.loads((top / path / "result.json").read_text())["heldout"]
+
+
+def weights(*places, step=None):
+    return saved_model.load([top / place for place in places], step).weights
+
+
+def raise_error(_ranks, error):
+    raise error
+
+
+disks.CACHE_SECONDS, cli.refuse = 0, raise_error
+top, ranks = Path(sys.argv[1]), connect()
+once(lambda path: path.write_text(RECIPE), "sines.yaml")
+
+# Each disk has its own learner, once, and the run equals one in a shared folder
+train("run", on=("shared", "shared"))
+assert "each host keeps its own checkpoints" in train("run")
+assert heldout("a/run") == heldout("shared/run")
+assert not (top / "b/run/result.json").exists()
+for disk, (first, second) in {"a": (0, 1), "b": (2, 3)}.items():
+    assert list(map(checkpoint.step_of, checkpoint.folders(top / disk / "run/checkpoints"))) == [6, 4]
+    sizes = {path.name: path.stat().st_size for path in (top / disk / "run/checkpoints/step-00000006").glob("learner*")}
+    assert sizes.keys() == {checkpoint.file_name(first), checkpoint.file_name(second)}
+    assert sizes[checkpoint.file_name(first)] > 3 * 4 * 256**2 > 6 * sizes[checkpoint.file_name(second)]
+
+# The first disk has the final mean. Before the end it takes both
+torch.testing.assert_close(weights("a/run"), weights("shared/run"), atol=2e-3, rtol=0)
+torch.testing.assert_close(weights("a/run", "b/run", step=4), weights("shared/run", step=4), atol=0, rtol=0)
+with contextlib.redirect_stderr(io.StringIO()) as warning:
+    assert "2 of the 4 ranks" in saved_model.load([top / "a/run"], 4).origin
+assert "only 2 of 4 ranks" in warning.getvalue()
+
+# A resume takes the newest step that both have, and is exact
+train("parts", "--max-steps 4")
+for name in ("damaged", "second-gone", "first-gone", "swapped", "one-disk"):
+    copy("parts", name)
+once(shutil.rmtree, "b/parts/checkpoints/step-00000004")
+once(lambda path: path.write_bytes(b""), "b/damaged/checkpoints/step-00000004/learner-003.pt")
+for name in ("parts", "damaged"):
+    assert "resuming after step 2" in train(name, "--resume --max-steps 6")
+    assert heldout(f"a/{name}") == heldout("shared/run")
+assert "has already ended" in train("parts", "--resume auto")
+
+# A lost disk is never taken for a new run, and the other's learner can carry on
+for name, lost in (("second-gone", "b"), ("first-gone", "a")):
+    once(shutil.rmtree, f"{lost}/{name}")
+    refused("--resume-average resumes after step 4 from the mean of the other 2 of its 4", name, "--resume auto")
+    assert "after step 4, from the mean model of 2 ranks" in train(name, "--resume --resume-average --max-steps 6")
+    assert json.loads((top / lost / name / "export/classes.json").read_text()) == ["first", "second"]
+    assert "resuming after step 6" in train(name, "--resume --max-steps 7")
+refused("is incomplete", "one-disk", "--resume --max-steps 6", on=("a", "a"))
+
+# Hosts in another order have all files, but not their own
+refused("has no file of rank 0 on .* earlier order", "swapped", "--resume --max-steps 6", on=("b", "a"))
+assert "from the mean model of 4 ranks" in train("swapped", "--resume --resume-average --max-steps 6", on=("b", "a"))
+
+# Another run on the second disk is left alone
+once(shutil.copytree, "shared/run", "b/taken")
+refused("on .*: taken already holds a run", "taken")
+once(shutil.rmtree, "a/taken")
+once(shutil.copytree, "a/run", "a/taken")
+refused("have no checkpoint in common", "taken", "--resume --resume-average --max-steps 8")
