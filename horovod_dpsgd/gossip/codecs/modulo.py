@@ -165,7 +165,10 @@ class ModuloCodec(Codec):
             visit(run, self.chunks.read(weights, run))
 
     def distances(self) -> list[float]:
-        """Each chunk counts by its own squared distance, so those that have not been exchanged are left out."""
+        """Return a weighted mean over each tensor's chunks, in which the most distant ones count most.
+
+        A chunk that has not been exchanged yet has a distance near 0, and would make a plain mean too small.
+        """
         squares = (grids.measured_squares(self._scales) + self._movement.growth()).cpu().double().numpy()
         weighted, total = np.zeros((2, len(self._sizes)))
         for index, run in self.chunks.spans():
