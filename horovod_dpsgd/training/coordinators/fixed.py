@@ -268,7 +268,8 @@ class FixedCoordinator(Coordinator):
 
     def _read_mean(self, manifest: checkpoint.Manifest) -> dict[str, Any]:
         """Return the state to resume from if the checkpoint was saved by other ranks than the job has now."""
-        spares_the_link = self.learners.nodes > 1 and not isinstance(self.recipe.compression, str)
+        may_be_slow = self.must_fit_to_link or not isinstance(self.recipe.compression, str)
+        spares_the_link = self.learners.nodes > 1 and may_be_slow
         return checkpoint.load_mean(manifest, self.learners, on_each_host=spares_the_link)
 
     def _load_algorithm(self, saved: dict[str, Any], manifest: checkpoint.Manifest) -> None:
