@@ -25,6 +25,7 @@ from benchmarks.asr.targets import COUNTS, UNKNOWN, Targets
 from benchmarks.asr.tasks import FRAME_TASKS
 from benchmarks.asr.whisper_inference import WhisperModel
 from benchmarks.common import inputs
+from benchmarks.common.loading.listing import TABLES
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, TrainedModel, progress
 from horovod_dpsgd.errors import DataError, UserError
@@ -33,6 +34,8 @@ from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.training.startup.task_checks import warn_once
 from horovod_dpsgd.training.storage import saved_model
 from horovod_dpsgd.training.storage.data_record import count_among
+
+SETS = {"valid": "validation", "test": "test"}
 
 
 class SpeechModel(TrainedModel):
@@ -67,8 +70,10 @@ class SpeechModel(TrainedModel):
         prepared = task.prepared
         if prepared:
             name = part if part == "train" else prepared.scored
-            if name == "test":
-                data = f"the test part of {task.data}"
+            split = prepared.manifest.heldout_split if name == "heldout" else name
+            if split != "train":  # `task.data` describes the training data, which this part is not from
+                kind = SETS[split] if prepared.manifest.names_heldout_split else "held-out"
+                data = f"the prepared {kind} set, {prepared.manifest.parts[name].utterances:,} utterances"
             if self.record:
                 trained_on = count_among(prepared.digests(name), self.record.train.digests)
             unknown = int(prepared.counts(name)[self._targets.outputs_for(prepared) == UNKNOWN].sum())
@@ -122,8 +127,8 @@ class SpeechModel(TrainedModel):
                 yield inputs.with_cells(prediction, sample.cells)
 
     def _write_likelihoods(self, request: Request, archive: Path) -> Iterator[Prediction]:
-        model = self._make_model()
         parts = [self._kaldi_part(path) for path in request.paths]
+        model = self._make_model()
         if any(part.reads(archive) for part in parts):
             raise UserError(f"{archive} would replace an input: choose another name")
         try:
@@ -148,6 +153,13 @@ class SpeechModel(TrainedModel):
         """Open a data folder with the streams of training. Another table in it stands for that of the first stream."""
         manifest = self._targets.manifest
         streams = [Stream.of(text) for text in manifest.kaldi_streams]
+        lacks_features = path.is_dir() and not (path / streams[0].file).exists()
+        is_audio = path.name in requested.KALDI_LISTS or path.name.lower().endswith((*requested.SUFFIXES, *TABLES))
+        if lacks_features or (is_audio and path.is_file()):
+            raise UserError(
+                f"{self.run} was trained on Kaldi's features, and reads no audio: in place of {path}, give it a data "
+                f"folder with {streams[0].file}"
+            )
         if not path.is_dir() and all(stream.file != path.name for stream in streams):
             streams = [replace(each, file=path.name) if each.file == streams[0].file else each for each in streams]
         return KaldiPart(path if path.is_dir() else path.parent, tuple(streams), manifest.made_by.get("ivectors"), "")

@@ -84,12 +84,18 @@ def _by_name(entries: Entries) -> Entries:
         yield from some
 
 
-def samples(request: Request, suffixes: tuple[str, ...], usual: Mapping[str, Sequence[str]]) -> Iterator[Sample]:
+def samples(
+    request: Request,
+    suffixes: tuple[str, ...],
+    usual: Mapping[str, Sequence[str]],
+    is_known: Callable[[Path], bool] = lambda _path: False,
+) -> Iterator[Sample]:
     """Yield images or recordings.
 
     Args:
         suffixes: Those that a table may omit.
         usual: As in `Columns`.
+        is_known: Whether the caller has dealt with a file, which is then passed over in folders.
     """
     columns = Columns(usual, "", "--column NAME", {"file": request.column})
     listing_of = cache(partial(Listing, suffixes=suffixes))
@@ -97,7 +103,7 @@ def samples(request: Request, suffixes: tuple[str, ...], usual: Mapping[str, Seq
     def in_file(path: Path) -> Iterator[Sample]:
         if path.name.lower().endswith(LISTS):
             return _in_table(path, columns, listing_of(path.parent), request)
-        return iter([Sample(path, str(path))])
+        return iter([Sample(path, str(path))] if path in request.paths or not is_known(path) else [])
 
     return read(request, in_file, _is_note)
 

@@ -89,6 +89,9 @@ def test_pauses_change_no_phone_and_a_table_selects_parts_of_a_recording(make_ru
     rows = predict(run, write(tmp_path / "new.csv", "id,path,offset,end\n7,zeros,,\n8,noise,,\n9,noise,0,2\n"))
     thrice = "OW IY OW IY OW IY"
     assert {row["id"]: row["phones"] for row in rows} == {"7": thrice, "8": thrice, "9": "OW IY"}
+    write(tmp_path / "kaldi/segments", "first talk 0 2\nall talk 0 -1\n")
+    rows = predict(run, write(tmp_path / "kaldi/wav.scp", "talk noise.wav\n").parent)
+    assert {row["file"]: row["phones"] for row in rows} == {"first": "OW IY", "all": thrice}
 
 
 def test_a_held_out_part_of_an_unknown_split_is_scored_with_a_warning(make_run, capsys):
@@ -112,6 +115,7 @@ def test_a_split_is_scored_only_if_it_was_prepared(make_run, vowels, tmp_path):
     assert evaluate(run, "--data-dir", tmp_path / "all", "--split=dev")["phones"] == 5
     scores = evaluate(run, "--data-dir", tmp_path / "all", "--split=test")
     assert (scores["phones"], scores["training_samples"]) == (3, 1) and scores["unknown_frames"]
+    assert scores["data"].startswith("the prepared test set, 2 utterances")
     assert np.array_equal(*(np.load(folder / "senones.npy") for folder in (tmp_path / "all", vowels / "prepared")))
 
 
@@ -180,6 +184,8 @@ def test_the_archive_has_log_posteriors_minus_log_priors(tmp_path, learners):
         np.testing.assert_allclose(scores[name][:, :3], np.log(posteriors * len(pdfs) / np.bincount(pdfs)), atol=1e-5)
         assert (scores[name][:, 3] < -1000).all()
     assert "--output FILE.ark" in refusal(predict, run, data)
+    for sound in (write(tmp_path / "a.wav", ""), write(tmp_path / "new/wav.scp", "a a.wav"), tmp_path / "new"):
+        assert "reads no audio" in refusal(predict, run, sound, "--output", archive)
     assert "would replace an input" in refusal(predict, run, data, "--output", data / "feats.ark")
 
 

@@ -88,12 +88,11 @@ def _read_transcript(path: Path) -> str:
 
 def kaldi_style(folder: Path) -> list[RecordedUtterance]:
     transcripts = read_table(folder / "text")
-    recordings = _recordings(folder)
+    recordings = kaldi_sounds(folder)
     speakers = {name: name for name in transcripts}
     if (folder / "segments").exists():
         segments = read_table(folder / "segments")
         speakers |= {name: normalize_name(line.split()[0]) for name, line in segments.items() if line}
-        recordings = {name: _segment(name, line, recordings, folder) for name, line in segments.items()}
     if (folder / "utt2spk").exists():
         speakers = {name: normalize_name(speaker) for name, speaker in read_table(folder / "utt2spk").items()}
         missing = [name for name in transcripts if not speakers.get(name)]
@@ -105,6 +104,14 @@ def kaldi_style(folder: Path) -> list[RecordedUtterance]:
     return [
         _utterance(name, speakers[name], text, *sounds.get(name, NONE)) for name, text in sorted(transcripts.items())
     ]
+
+
+def kaldi_sounds(folder: Path) -> dict[str, Sound]:
+    """Return the sound of each utterance of a Kaldi folder, which needs no transcripts for that."""
+    recordings = _recordings(folder)
+    if not (folder / "segments").exists():
+        return recordings
+    return {name: _segment(name, line, recordings, folder) for name, line in read_table(folder / "segments").items()}
 
 
 def _segment(name: str, line: str, recordings: dict[str, Sound], folder: Path) -> Sound:

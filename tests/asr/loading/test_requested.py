@@ -1,0 +1,43 @@
+"""`predict` finds the utterances of Kaldi's data folders."""
+
+from pathlib import Path
+
+import pytest
+from support.speech import write
+
+from benchmarks.asr.loading import requested
+from benchmarks.common.trained_model import Request
+
+
+@pytest.fixture
+def data(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for name in ("far/talk.wav", "data/eval/near.wav", "data/eval/utt2spk", "data/eval/feats.scp", "data/new.wav"):
+        write(Path(name), "")
+    write(Path("data/eval/wav.scp"), "one sox far/talk.wav -t wav - remix 2 |\ntwo near.wav\n")
+    write(Path("data/eval/split2/1/wav.scp"), "two ../../near.wav\n")
+    return Path("data/eval")
+
+
+def found(*paths):
+    skipped = []
+    samples = requested.recordings(Request(list(map(Path, paths)), [], print, skipped.append))
+    return [(each.name, each.path.name, part.begin, part.end, part.channel) for each, part in samples], skipped
+
+
+@pytest.mark.parametrize("names", [[""], ["wav.scp"], ["segments", "utt2spk", "wav.scp"]])
+def test_each_segment_is_one_input(data, names):
+    write(data / "segments", "u1 one 0 2\nu2 two 1 -1\nu3 three 0 1\n")
+    expected = [("u1", "talk.wav", 0, 2, 2), ("u2", "near.wav", 1, None, None)]
+    assert found(*(data / name for name in names)) == (expected, [f"{data}: u3 has no recording"])
+
+
+def test_recordings_in_a_folder_keep_their_paths_and_are_read_once(data):
+    samples, skipped = found("data")
+    assert [name for name, *_ in samples] == ["one", "data/eval/near.wav", "data/new.wav"] and not skipped
+
+
+def test_a_damaged_table_is_named(data):
+    write(data / "segments", "u1 one\n")
+    samples, (problem,) = found(data / "wav.scp")
+    assert not samples and problem.startswith(f"{data}/segments: u1 one")
