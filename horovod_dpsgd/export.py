@@ -36,6 +36,7 @@ from horovod_dpsgd.training.storage import (
     portable_files,
     safetensors_file,
     saved_model,
+    tokenizer_files,
 )
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.storage.saved_model import SavedModel
@@ -153,6 +154,7 @@ def _write(
         folder = model_folder.files_beside(output) if single_file else output.parent
         try:
             portable_files.rewrite(run / model_folder.FOLDER, folder, base, dtype)
+            code = tokenizer_files.rewrite(run / model_folder.FOLDER, folder, base.get("tokenizer"), code)
         except OSError as error:
             raise UserError(f"cannot write {folder}: {error}") from error
     print(f"{output}: {origin}, {sum(tensor.numel() for tensor in weights.values())} numbers")

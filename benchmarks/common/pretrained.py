@@ -48,7 +48,7 @@ def only_errors() -> Iterator[None]:
 
 def is_local(name: str, may_fetch: bool) -> bool:
     """Return whether the files of a model must be read without asking the hub."""
-    return not may_fetch or Path(name).is_dir()
+    return not may_fetch or os.path.isdir(name)
 
 
 def read(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
@@ -64,7 +64,7 @@ def read(kind: str, name: str, may_fetch: bool, **options: Any) -> Any:
 def _check_is_no_adapter(name: str) -> None:
     """Raise RecipeError if a folder that was given as the model holds an adapter instead."""
     folder = Path(name)
-    if (folder / model_folder.ADAPTER_CONFIG).exists() and not (folder / model_folder.MODEL_CONFIG).exists():
+    if os.path.exists(folder / model_folder.ADAPTER_CONFIG) and not os.path.exists(folder / model_folder.MODEL_CONFIG):
         raise RecipeError(
             f"model {PREFIX}{name} is a LoRA adapter, not a whole model. To train it further, give the run that it was "
             "exported from as --init-from RUN, in place of the model. Or export that run with --merge"
@@ -136,7 +136,7 @@ def with_saved_base(model: str, folder: Path) -> str:
         base = json.loads(adapter.read_text())["base_model_name_or_path"]
     except (OSError, ValueError, KeyError) as error:
         raise DataError(f"cannot read {adapter}: {error}") from error
-    if Path(base).is_dir():
+    if os.path.isdir(base):  # false for a folder that cannot be entered, where Path raises
         return PREFIX + base
     return model
 

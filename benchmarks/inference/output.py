@@ -2,6 +2,7 @@
 
 import csv
 import json
+import os
 import re
 import sys
 import tempfile
@@ -44,8 +45,8 @@ def check(path: Path | None, formats: Collection[str] = FORMATS, inputs: Iterabl
 
 
 def _is_input(path: Path, place: Path) -> bool:
-    if not place.is_dir():
-        return place.exists() and path.samefile(place)
+    if not os.path.isdir(place):  # unlike Path, `os.path` takes a base that cannot be read for one that is gone
+        return os.path.exists(place) and path.samefile(place)
     if path.suffix.lower() not in (*FORMATS, ".png") or _is_earlier_output(path):
         return False
     # A link may lead out of the folder. What cannot be listed is not read either

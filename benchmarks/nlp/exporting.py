@@ -21,6 +21,7 @@ from horovod_dpsgd.training.storage import transformers_layout
 
 GENERATION_CONFIG = "generation_config.json"
 LOAD_GENERATION_CONFIG = "model.generation_config = GenerationConfig.from_pretrained(folder)\n"
+LOAD_TOKENIZER = "from transformers import AutoTokenizer\ntokenizer = AutoTokenizer.from_pretrained(folder)\n"
 
 
 def save_config(model: Any, tokenizer: Any, folder: Path, class_names: Sequence[str] = ()) -> dict[str, str]:
@@ -76,8 +77,9 @@ def save_plain_model(model: Any, own: OwnNetwork | None, tokenizer_file: Path | 
 def loading_code(model: Any, tokenizer: Any, single_file: bool, class_names: Sequence[str] = ()) -> str:
     """Return the code that defines `model` and `tokenizer` for a model of transformers. `tokenizer` may be None."""
     kind = "AutoModelForSequenceClassification" if class_names else "AutoModelForCausalLM"
+    tokenizer_code = "" if tokenizer is None else LOAD_TOKENIZER
     if hasattr(model, "peft_config"):
-        return "" if single_file else _adapter_code(model, kind, class_names) + _tokenizer_code(tokenizer)
+        return "" if single_file else _adapter_code(model, kind, class_names) + tokenizer_code
     if single_file:
         code = (
             f"from transformers import AutoConfig, {kind}{', GenerationConfig' if model.can_generate() else ''}\n"
@@ -88,7 +90,7 @@ def loading_code(model: Any, tokenizer: Any, single_file: bool, class_names: Seq
             code += LOAD_GENERATION_CONFIG
     else:
         code = f"from transformers import {kind}\nmodel = {kind}.from_pretrained(folder)\n"
-    return code + _tokenizer_code(tokenizer, model.config.model_type)
+    return code + tokenizer_code
 
 
 def _adapter_code(model: Any, kind: str, class_names: Sequence[str]) -> str:
@@ -110,23 +112,6 @@ def _adapter_code(model: Any, kind: str, class_names: Sequence[str]) -> str:
     return code + "model = PeftModel.from_pretrained(model, folder)\n"
 
 
-def _tokenizer_code(tokenizer: Any, model_type: str | None = None) -> str:
-    """Return the code that loads an export's tokenizer.
-
-    Args:
-        model_type: That in the folder's config.json, by which AutoTokenizer may choose other rules than were saved.
-    """
-    if tokenizer is None:
-        return ""
-    kind = "AutoTokenizer"
-    remark = ""
-    text = transformers_layout.SAMPLE_TEXT
-    if model_type and hugging_face.reloaded_tokenizer(tokenizer, model_type).encode(text) != tokenizer.encode(text):
-        kind = "PreTrainedTokenizerFast"
-        remark = f"# Not AutoTokenizer: it would split text by {model_type}'s rules\n"
-    return f"{remark}from transformers import {kind}\ntokenizer = {kind}.from_pretrained(folder)\n"
-
-
 def plain_model_code(model: Any, own: OwnNetwork | None, has_tokenizer: bool) -> str:
     """Return the code that defines `model` and `tokenizer` for our transformer or the user's network."""
     if own:
@@ -136,5 +121,4 @@ def plain_model_code(model: Any, own: OwnNetwork | None, has_tokenizer: bool) ->
         code = network_source.import_code(transformer.__name__, "Shape", "Transformer")
         code += f"\nmodel = Transformer({sizes})\nmodel.load_state_dict(state_dict)"
     code += "\nmodel.eval()  # model(tokens) returns the logits of each next token\n"
-    tokenizer = "from transformers import AutoTokenizer\ntokenizer = AutoTokenizer.from_pretrained(folder)\n"
-    return code + tokenizer if has_tokenizer else code
+    return code + LOAD_TOKENIZER if has_tokenizer else code

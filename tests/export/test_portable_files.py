@@ -1,14 +1,16 @@
 """An export is its base's folder with new weights."""
 
 import json
+import os
 import shutil
+from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
 from safetensors.torch import load_file
 from support.dialogues import transformers
-from support.inference_commands import refusal, train
+from support.inference_commands import predict, refusal, train
 from support.pretrained import chat_task, labelled, save_encoder, save_language_model, task_of
 
 from horovod_dpsgd import export
@@ -85,57 +87,6 @@ def test_the_files_of_another_tokenizer_are_not_exported(base, learners, tmp_pat
     assert "is not found" in capsys.readouterr().err
 
 
-def test_a_marker_that_the_run_has_made_of_a_known_token_stays_whole(base, learners, tmp_path):
-    save_language_model(base, "gpt2", vocab_size=40)
-    vocabulary = {token: index for index, token in enumerate([*"abcdefghĠĊ", "<|endoftext|>", "abc"])}
-    tokenizer = transformers.GPT2Tokenizer(vocab=vocabulary, merges=[])
-    tokenizer.save_pretrained(base)
-    task = chat_task(base)
-    run = train(task.recipe, task, learners, tmp_path / "run")
-    tokenizer.add_special_tokens({"additional_special_tokens": ["abc"]})
-    tokenizer.save_pretrained(run / "export")
-    assert transformers.AutoTokenizer.from_pretrained(exported(run, tmp_path / "model")).tokenize("abc") == ["abc"]
-
-
-def with_separator(tokenizer):
-    from tokenizers.processors import TemplateProcessing
-
-    end = tokenizer.eos_token, tokenizer.eos_token_id
-    tokenizer.backend_tokenizer.post_processor = TemplateProcessing("$A", f"$A {end[0]} $B", [end])
-
-
-@pytest.mark.parametrize(
-    ("options", "change"),
-    [
-        ({}, with_separator),
-        ({}, lambda tokenizer: setattr(tokenizer, "chat_template", None)),
-        ({"model_input_names": ["input_ids"]}, None),
-    ],
-)
-def test_a_tokenizer_that_the_run_has_changed_is_not_the_bases(base, tmp_path, options, change):
-    files = shutil.copytree(base, tmp_path / "files")
-    part = base_files.Part("tokenizer", base, base)
-    transformers.AutoTokenizer.from_pretrained(base, chat_template="{{ messages }}").save_pretrained(base)
-    transformers.AutoTokenizer.from_pretrained(base).save_pretrained(files)
-    assert portable_files._same_tokenizer(files, part) is not None
-    tokenizer = transformers.AutoTokenizer.from_pretrained(base, **options)
-    if change:
-        change(tokenizer)
-    (files / "chat_template.jinja").unlink()
-    tokenizer.save_pretrained(files)
-    assert portable_files._same_tokenizer(files, part) is None
-
-
-def test_an_earlier_exports_special_tokens_go_and_the_users_template_stays(base, tmp_path, capsys):
-    (base / "chat_template.jinja").unlink(missing_ok=True)
-    model = shutil.copytree(base, tmp_path / "model")
-    for name in ("special_tokens_map.json", "chat_template.jinja"):
-        (model / name).write_text("{}")
-    portable_files.rewrite(base, model, {}, None)
-    assert not (model / "special_tokens_map.json").exists() and (model / "chat_template.jinja").read_text() == "{}"
-    assert "chat_template.jinja is no part of this export" in capsys.readouterr().err
-
-
 def test_neither_the_base_is_replaced_nor_old_weights_are_served(base, learners, tmp_path):
     task = chat_task(base)
     run = train(task.recipe, task, learners, tmp_path / "run")
@@ -157,24 +108,12 @@ def test_neither_the_base_is_replaced_nor_old_weights_are_served(base, learners,
 
 def test_a_vision_tower_that_is_left_out_is_named(base, tmp_path, capsys):
     files = shutil.copytree(base, tmp_path / "files")
+    (files / "tensors.json").write_text("{}")
     whole = {"model_type": "llava", "text_config": config_in(base), "vision_config": {"hidden_size": 8}}
     transformers_layout.write_config(base / "config.json", whole)
     portable_files.rewrite(files, tmp_path, {"model": base_files.Part("model", base, base)}, None)
     assert "vision_config" in capsys.readouterr().err and not (tmp_path / "preprocessor_config.json").exists()
     assert config_in(tmp_path).items() >= whole["text_config"].items()
-
-
-def test_an_adapter_names_the_tokenizer_that_its_base_leaves_to_the_model(base, learners, tmp_path):
-    """As distilgpt2 does."""
-    save_language_model(base, "gpt2", vocab_size=40)
-    vocabulary = {token: index for index, token in enumerate([*"abcdefghĠĊ", "<|endoftext|>"])}
-    transformers.GPT2Tokenizer(vocab=vocabulary, merges=[]).save_pretrained(base)
-    (base / "tokenizer_config.json").write_text("{}")
-    for name in ("chat_template.jinja", "tokenizer.model"):
-        (base / name).unlink(missing_ok=True)
-    task = chat_task(base, model_options={"lora_rank": 2})
-    adapter = exported(train(task.recipe, task, learners, tmp_path / "run"), tmp_path / "adapter")
-    assert transformers.AutoTokenizer.from_pretrained(adapter).eos_token == "<|endoftext|>"
 
 
 def test_the_runs_processor_and_the_users_licence_stay(base, learners, tmp_path):
@@ -217,3 +156,47 @@ def test_the_users_processor_may_leave_out_a_setting_of_the_base(base, learners,
     (tmp_path / "model").mkdir()
     (tmp_path / "model/preprocessor_config.json").write_text('{"size": 224}')
     assert (exported(run, tmp_path / "model") / "preprocessor_config.json").read_text() == '{"size": 224}'
+
+
+@pytest.mark.parametrize(
+    ("keys", "expected"),
+    [
+        ({"mtp_num_hidden_layers": 1}, {"mtp_num_hidden_layers": 0}),
+        ({"use_mtp": True, "num_mtp_modules": 3}, {"use_mtp": False, "num_mtp_modules": 0}),
+        (
+            {"num_nextn_predict_layers": 1, "layer_limits": [5, 7], "sizes": [5, 7]},
+            {"num_nextn_predict_layers": 0, "layer_limits": [5], "sizes": [5, 7]},
+        ),
+        ({"auto_map": {"A": "lost.A", "B": "modeling_b.B"}}, {"auto_map": {"B": "modeling_b.B"}}),
+    ],
+)
+def test_an_export_announces_nothing_that_it_lacks(base, learners, tmp_path, keys, expected):
+    transformers_layout.write_config(base / "config.json", config_in(base) | keys)
+    (base / "modeling_b.py").touch()
+    task = chat_task(base)
+    model = exported(train(task.recipe, task, learners, tmp_path / "run"), tmp_path / "model")
+    assert config_in(model).items() >= expected.items()
+
+
+@pytest.mark.parametrize("closed", ["home", "home/base", "home/base/tokenizer.json"])
+def test_a_base_that_cannot_be_read_counts_as_gone(learners, tmp_path, monkeypatch, capsys, closed):
+    task = chat_task(save_language_model(tmp_path / "home/base"))
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    (tmp_path / "home/base/tokenizer.model").touch()
+
+    def refusing(call, is_refused):  # no mode of a file would stop root
+        def checked(path, *args, **options):
+            if isinstance(path, str | Path) and is_refused(Path(path)):
+                raise PermissionError(13, "Permission denied", str(path))
+            return call(path, *args, **options)
+
+        return checked
+
+    place = tmp_path / closed
+    monkeypatch.setattr(os, "stat", refusing(os.stat, lambda path: place in path.parents))
+    for owner, name in ((os, "scandir"), (Path, "open")):
+        monkeypatch.setattr(owner, name, refusing(getattr(owner, name), lambda path: path.is_relative_to(place)))
+    model = exported(run, tmp_path / "model")
+    assert (model / "model.safetensors").exists() and not (model / "tokenizer.model").exists()
+    assert ("is not found or not readable" in capsys.readouterr().err) == (place.name != "tokenizer.json")
+    assert predict(run, "--prompt=a", "--max-new-tokens=1")

@@ -296,7 +296,7 @@ class ExistingTokenizer:
     @property
     def is_of_transformers(self) -> bool:
         """Whether it comes with settings for transformers, which may override those in tokenizer.json."""
-        return not Path(self.place).exists() or any(Path(self.place).glob("*config.json"))
+        return not os.path.exists(self.place) or any(Path(self.place).glob("*config.json"))
 
     @property
     def description(self) -> str:
@@ -304,9 +304,9 @@ class ExistingTokenizer:
 
     def state(self) -> object:
         path = Path(self.place)
-        if path.is_dir():
+        if os.path.isdir(path):
             files = sorted(path.glob("*"))
-        elif path.is_file():
+        elif os.path.isfile(path):
             files = [path]
         else:
             files = []
@@ -315,9 +315,9 @@ class ExistingTokenizer:
 
     def encoder(self) -> Encoder:
         path = Path(self.place)
-        file = path / FILE if path.is_dir() else path
+        file = path / FILE if os.path.isdir(path) else path
         ignores_settings = self.by_lines and not self.marks_answers
-        if file.is_file() and (ignores_settings or not self.is_of_transformers):
+        if os.path.isfile(file) and (ignores_settings or not self.is_of_transformers):
             tokenizer = read_tokenizer(file)
         else:
             tokenizer = hugging_face.tokenizer_of(self.place, self.may_fetch).backend_tokenizer

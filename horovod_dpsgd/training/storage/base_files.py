@@ -4,6 +4,7 @@ RUN/.horovod_dpsgd/base/model/, base/tokenizer/, base/sources.json
 """
 
 import json
+import os
 import shutil
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -85,13 +86,7 @@ def find(run: Path) -> dict[str, Part]:
     base = model_folder.adapter_config(run).get("base_model_name_or_path")
     if base:  # unlike the recipe's path, that one is absolute
         keys["model"] = PREFIX + base
-    names = _names(keys)
-    parts = _originals(names)
-    if "model" in names.keys() - parts.keys():
-        say(
-            f"warning: the base model {names['model']} is not found, so the export may lack files such as its processor"
-        )
-    return parts
+    return _originals(_names(keys))
 
 
 def _names(recipe: dict[str, Any]) -> dict[str, str]:
@@ -107,20 +102,33 @@ def _originals(names: dict[str, str]) -> dict[str, Part]:
     parts = {}
     for kind, name in names.items():
         folder = folders[name]
-        if folder:
+        if folder and _is_readable(Part(kind, folder, folder)):
             parts[kind] = Part(kind, folder, folder)
+        elif kind == "model":
+            say(f"warning: the base model {name} is not found or not readable, so an export may lack some of its files")
     return parts
+
+
+def _is_readable(part: Part) -> bool:
+    """Return whether all files of a part can be opened. It may be in another user's home folder."""
+    try:
+        os.scandir(part.folder).close()  # `glob` would find nothing, without an error
+        for file in part.files():
+            (part.folder / file).open("rb").close()
+    except OSError:
+        return False
+    return True
 
 
 def _folder_of(name: str) -> Path | None:
     """Return a model's own folder, or that in the hub's cache, with the files that transformers has not needed."""
-    if Path(name).exists():
-        return Path(name).resolve() if Path(name).is_dir() else None
+    if os.path.exists(name):  # unlike that of Path, it raises no PermissionError
+        return Path(name).resolve() if os.path.isdir(name) else None
     try:
         import huggingface_hub
 
         cached = [huggingface_hub.try_to_load_from_cache(name, file) for file in ("config.json", "tokenizer.json")]
-    except (ImportError, ValueError):  # then it is no model of the hub
+    except (ImportError, ValueError, OSError):  # then it is no model of the hub, or the cache is closed
         return None
     snapshot = next((Path(file).parent.resolve() for file in cached if isinstance(file, str)), None)
     if snapshot and not huggingface_hub.constants.HF_HUB_OFFLINE:

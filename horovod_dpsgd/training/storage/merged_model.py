@@ -123,20 +123,15 @@ def _save_files(model: Any, run: Path, folder: Path) -> None:
         config.tie_word_embeddings = False
         config.get_text_config().tie_word_embeddings = False
     tensors = transformers_layout.save_config(model, config, folder)
-    code = _loading_code(model, run / model_folder.FOLDER, folder)
+    code = _loading_code(model, folder)
     model_folder.write_index(folder, model, tensors, {"folder": code, "file": ""})
 
 
-def _loading_code(model: Any, adapter_folder: Path, folder: Path) -> str:
+def _loading_code(model: Any, folder: Path) -> str:
     kind = type(model).__name__
     if kind == WHISPER:
         return WHISPER_CODE
     code = f"from transformers import {kind}\nmodel = {kind}.from_pretrained(folder)\n"
     if not (folder / "tokenizer_config.json").exists():
         return code
-    read_tokenizer = partial(require("transformers", "--merge").AutoTokenizer.from_pretrained, trust_remote_code=False)
-    tokenizer = "AutoTokenizer"
-    if type(read_tokenizer(folder)) is not type(read_tokenizer(adapter_folder)):
-        tokenizer = "PreTrainedTokenizerFast"
-        code += f"# Not AutoTokenizer: it would split text by {model.config.model_type}'s rules\n"
-    return f"{code}from transformers import {tokenizer}\ntokenizer = {tokenizer}.from_pretrained(folder)\n"
+    return f"{code}from transformers import AutoTokenizer\ntokenizer = AutoTokenizer.from_pretrained(folder)\n"

@@ -114,17 +114,17 @@ def _save_config(task: Task, model: nn.Module, folder: Path) -> dict[str, str]:
 
 def saved_classes(run: Path) -> list[str]:
     """Return the names of the classes that the run was trained on, if it has stored them."""
-    return list(_read(run / FOLDER / CLASSES)) if (run / FOLDER / CLASSES).exists() else []
+    return list(read_json(run / FOLDER / CLASSES)) if (run / FOLDER / CLASSES).exists() else []
 
 
 def adapter_config(run: Path) -> dict[str, Any]:
     """Return peft's configuration of a LoRA run. For other runs it is empty."""
     path = run / FOLDER / ADAPTER_CONFIG
-    return _read(path) if path.exists() else {}
+    return read_json(path) if path.exists() else {}
 
 
 def _model_config(folder: Path) -> dict[str, Any]:
-    config = _read(folder / MODEL_CONFIG) if (folder / MODEL_CONFIG).exists() else {}
+    config = read_json(folder / MODEL_CONFIG) if (folder / MODEL_CONFIG).exists() else {}
     return config if isinstance(config, dict) else {}  # a user's task may store anything under that name
 
 
@@ -132,7 +132,7 @@ def base_weights(run: Path, model: nn.Module) -> list[str]:
     """Return the state dict's keys that the base model of a LoRA run supplies. Other runs have none."""
     if not (run / FOLDER / ADAPTER_CONFIG).exists():
         return []
-    adapter = set(_read(run / FOLDER / TENSORS).values())
+    adapter = set(read_json(run / FOLDER / TENSORS).values())
     frozen = [key for key, weight in model.named_parameters(remove_duplicate=False) if not weight.requires_grad]
     # peft keeps a frozen copy of a new head, whose random weights are not in the base model's files.
     return [key for key in frozen if key not in adapter and ".original_module." not in key]
@@ -158,7 +158,7 @@ def copy(run: Path, target: Path) -> tuple[Path, dict[str, str]]:
             whisper_files.complete(folder, target)
         except (OSError, ValueError) as error:
             raise UserError(f"cannot copy the processor in {folder} to {target}: {error}") from error
-    return target / ("adapter_model.safetensors" if adapter else "model.safetensors"), _read(folder / TENSORS)
+    return target / ("adapter_model.safetensors" if adapter else "model.safetensors"), read_json(folder / TENSORS)
 
 
 def in_file_layout(run: Path, weights: dict[str, Tensor]) -> dict[str, Tensor]:
@@ -172,7 +172,7 @@ def in_file_layout(run: Path, weights: dict[str, Tensor]) -> dict[str, Tensor]:
         return weights
     if config.get("transformers_version", "4.").startswith("4."):
         return weights
-    used = _read(folder / CONVERSIONS) if (folder / CONVERSIONS).exists() else None
+    used = read_json(folder / CONVERSIONS) if (folder / CONVERSIONS).exists() else None
     return transformers_layout.convert(weights, folder, used)
 
 
@@ -180,14 +180,14 @@ def loading_code(run: Path, single_file: bool) -> str:
     """Return the `Task.loading_code` that the run has stored, or "" if it has none."""
     if not (run / FOLDER / LOADING).exists():
         return ""
-    stored = upgrade.loading_code(_read(run / FOLDER / LOADING), run / FOLDER / LOADING)
+    stored = upgrade.loading_code(read_json(run / FOLDER / LOADING), run / FOLDER / LOADING)
     return (stored["file" if single_file else "folder"] or "").strip()
 
 
 def network_choices(run: Path) -> dict[str, Any]:
     """Return how a run has built the user's network. It is empty if the run has no such network."""
     if (run / FOLDER / NETWORK_CHOICES).is_file():
-        return dict(_read(run / FOLDER / NETWORK_CHOICES))
+        return dict(read_json(run / FOLDER / NETWORK_CHOICES))
     return upgrade.network_choices(loading_code(run, single_file=True))
 
 
@@ -246,8 +246,9 @@ def copy_file(source: Path | str, target: Path | str) -> None:
         shutil.copyfileobj(original, file)
 
 
-def _read(path: Path) -> Any:
+def read_json(path: Path) -> Any:
+    """Return the contents of a JSON file. Raises UserError if it cannot be read."""
     try:
-        return json.loads(path.read_text())
+        return json.loads(path.read_bytes())
     except (OSError, ValueError) as error:
         raise UserError(f"cannot read {path}: {error}") from error

@@ -16,8 +16,6 @@ from torch import Tensor, nn
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.progress import say
 
-SAMPLE_TEXT = "It's 2048 o'clock,  Zoe\u0308!\n\n\tThe end.\n"  # tokenizers with different rules split it differently
-
 
 def save_config(model: nn.Module, config: Any, folder: Path) -> dict[str, str]:
     """Write the config.json of a whole model. Return the names of its exported weights, as `Task.save_config` does."""
@@ -51,6 +49,7 @@ def with_older_tokenizer_keys(settings: dict[str, Any]) -> dict[str, Any]:
     settings = dict(settings)
     if settings.get("tokenizer_class") == "TokenizersBackend":
         settings["tokenizer_class"] = "PreTrainedTokenizerFast"
+        settings.setdefault("model_input_names", ["input_ids", "attention_mask"])  # `generate` refuses token_type_ids
     if isinstance(settings.get("extra_special_tokens"), list):
         settings["additional_special_tokens"] = settings.pop("extra_special_tokens")
     return settings
