@@ -56,6 +56,8 @@ Legacy = Literal[
     "unseeded_task",  # the task is made with its script's random state, and a network keeps its default num_classes
     "untrained_language_token",  # Whisper's language token gets no loss
     "float32_gathers",  # a sharded model is gathered in float32, even with amp
+    "untrained_answer_starts",  # what a chat template puts between its generation prompt and an answer gets no loss
+    "unlimited_records",  # a conversation or a labelled text may have any size
 ]
 
 
