@@ -29,7 +29,7 @@ CALL = {"role": "assistant", "tool_calls": [{"function": {"name": "a", "argument
     ("template", "record", "expected"),
     [
         (TEMPLATE, {"text": "not read", "messages": FIRST + SECOND}, BOTH),
-        (TURNS, {"messages": FIRST + SECOND}, BOTH),
+        (TURNS, {"messages": FIRST + SECOND}, BOTH.replace("a:[[", "[[a:")),
         (THINKS_LAST, {"messages": FIRST + SECOND}, BOTH.replace("[[c", "[[hm c")),
         (NUMBERED, {"messages": FIRST + SECOND}, "1:a</s>2:[[a</s>]]3:b</s>4:[[c</s>]]"),
         (TEMPLATE.replace("content", "content | trim"), {"messages": exchange("a\n", "a ") + SECOND}, BOTH),

@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from benchmarks.common.loading import delimited
+from benchmarks.common.loading import delimited, limits
 from benchmarks.common.loading.delimited import Skip, refuse
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
@@ -159,10 +159,16 @@ def _objects(path: Path, skip: Skip = refuse) -> Iterator[tuple[str, Any]]:
 
 def _parsed(text: str, path: Path, line: int = 1) -> Any:
     try:
-        return json.loads(text)
+        value = json.loads(text)
+        is_too_deep = len(text) > 2 * limits.MAX_DEPTH and limits.is_too_deep(value)
+    except RecursionError:
+        is_too_deep = True
     except ValueError as error:
         at = line + getattr(error, "lineno", 1) - 1
         raise DataError(f"{path}, line {at}: this is not JSON ({getattr(error, 'msg', error)}): {RECORDS}") from error
+    if is_too_deep:
+        raise DataError(f"{path}, line {line + limits.line_of_excess(text) - 1}: {limits.TOO_DEEP}")
+    return value
 
 
 def fasttext_rows(path: Path, columns: Sequence[str]) -> Rows:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from benchmarks.common import classification, pretrained
 from benchmarks.common.inputs import with_cells
+from benchmarks.common.loading import limits
 from benchmarks.common.options import parse
 from benchmarks.common.recorded_classifier import Found, RecordedClassifier
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
@@ -111,7 +112,9 @@ class TextClassifier(TextModel, RecordedClassifier):
         options = self._options
         remark = say if speaks else _stay_silent
         columns = options.text_column, options.label_column
-        reader = labelled.Reader(columns, remark, options.missing_labels, not labelled.are_numbers(self._classes))
+        uses_schemas = not labelled.are_numbers(self._classes)
+        is_limited = limits.UNLIMITED not in self.recipe.legacy
+        reader = labelled.Reader(columns, remark, options.missing_labels, uses_schemas, is_limited)
 
         def has_classes(test: Text, folder: Path) -> bool:
             return not reader.labels_in(test, folder, "test").isdisjoint(self._classes)

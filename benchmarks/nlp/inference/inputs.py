@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.common import inputs
-from benchmarks.common.loading import tables
+from benchmarks.common.loading import limits, tables
 from benchmarks.common.loading.columns import holds_predictions
 from benchmarks.common.trained_model import Request
 from benchmarks.nlp.loading import layouts
@@ -36,7 +36,10 @@ def read(request: Request, columns: Sequence[str]) -> Iterator[Input]:
         yield Input(f"prompt {number}", os.fsencode(prompt).decode(errors="replace"), "prompt", {})
     columns = [request.column] if request.column else sorted(columns, key=str.isdecimal)  # a name is safer
     for each in inputs.read(request, lambda path: _in_file(path, columns, request), holds_predictions):
-        if each.text.strip():
+        excess = limits.too_long(len(each.text))
+        if excess:
+            request.skip(f"{each.source}: {excess}")
+        elif each.text.strip():
             yield each
         else:
             request.skip(f"{each.source} has no text")

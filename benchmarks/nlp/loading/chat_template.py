@@ -27,14 +27,23 @@ MARK = "Zq7markX"
 ANSWER_MARK = "Zq7answerX"
 SLOT = "Zq7slotX"
 NUMBERED_SLOT = re.compile(rf"{SLOT}(\d+)X")
+SPACES = re.compile(r"\s*")
 NOT_TEXT = ("role", "weight", "id", "tool_call_id", "tool_calls")
 
 
 class Conversation:
-    """A conversation as a tokenizer's chat template renders it, with `variables` such as the tools."""
+    """A conversation as a tokenizer's chat template renders it, with `variables` such as the tools.
 
-    def __init__(self, tokenizer: Any, messages: list[Message], variables: dict[str, Any]) -> None:
+    Args:
+        whole_answers: Whether an answer is all that follows the tokens of the generation prompt. Otherwise it lacks
+            what a template without such a prompt puts before the content.
+    """
+
+    def __init__(
+        self, tokenizer: Any, messages: list[Message], variables: dict[str, Any], whole_answers: bool = True
+    ) -> None:
         self.tokenizer = tokenizer
+        self.whole_answers = whole_answers
         self.messages = messages
         self.template = tokenizer.get_chat_template(tools=variables["tools"])
         self.variables = variables
@@ -162,7 +171,7 @@ class Conversation:
         Only this text is compared with the whole conversation's, because many templates rewrite earlier turns.
         """
         *prompt, answer = _marked(history, {len(history) - 2: MARK})
-        if "add_generation_prompt" in self.template:
+        if self.whole_answers or "add_generation_prompt" in self.template:
             header = self._after_mark(prompt, add_generation_prompt=True)
         else:
             header = self._after_mark([*prompt, {"role": "assistant", "content": ANSWER_MARK}]).split(ANSWER_MARK)[0]
@@ -173,7 +182,7 @@ class Conversation:
         header, turn = self._last_turn(history)
         is_closed = turn.rstrip().endswith(special_tokens)
         turn = turn.rstrip() if is_closed else turn  # generation stops at the closing token
-        start = len(commonprefix([header, rest]))  # noqa: RUF071 (these are not paths)
+        start = answer_start(self.tokenizer, header, rest) if self.whole_answers else _shared(header, rest)
         end = len(turn)
         if not rest.startswith(turn):  # the template renders a last answer differently, so look for that token
             closing = self._after_mark(exchange("a", MARK) + exchange("b", "c")).lstrip()
@@ -181,6 +190,36 @@ class Conversation:
             stops = stops if is_closed else list(special_tokens)
             end = min((rest.index(stop, start) + len(stop) for stop in stops if stop in rest[start:]), default=0)
         return start, end
+
+
+def answer_start(tokenizer: Any, prompt: str, text: str) -> int:
+    """Return where `text` stops having the tokens of `prompt`, which is the end of a generation prompt.
+
+    Most tokenizers join a space to a word, but not to a digit. Such a space at the prompt's end always belongs to the
+    answer, because the prompt cannot depend on what the model will say.
+    """
+    opening = text[: _shared(prompt, text)]
+    spaces = SPACES.match(text, len(opening))  # they may merge with the prompt's last token
+    if spaces and not opening.endswith(" "):
+        opening += spaces[0]
+    return _length_of_shared_tokens(tokenizer, prompt, opening)
+
+
+@lru_cache(maxsize=1024)
+def _length_of_shared_tokens(tokenizer: Any, prompt: str, opening: str) -> int:
+    before = "a"  # a tokenizer may treat the start of a text differently
+    word = "a" if opening[-1:].isspace() else ""  # how white space is split depends on what follows it
+    options = {"add_special_tokens": False, "return_offsets_mapping": True, "verbose": False}
+    expected = tokenizer(before + prompt, **options)
+    found = tokenizer(before + opening + word, **options)
+    count = _shared(expected["input_ids"], found["input_ids"])
+    end = found["offset_mapping"][count - 1][1] if count else 0
+    return max(0, min(end - len(before), len(opening)))
+
+
+def _shared(one: Sequence[Any], other: Sequence[Any]) -> int:
+    """Return the length of the beginning that two sequences share."""
+    return len(commonprefix([one, other]))  # noqa: RUF071 (these are not paths)
 
 
 def _apply(tokenizer: Any, template: str, messages: list[Message], variables: dict[str, Any]) -> str:

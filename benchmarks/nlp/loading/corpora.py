@@ -13,6 +13,7 @@ and test in place of train; without them the end of the text is held out. All fi
 where the Hugging Face hub's download or cache puts them.
 """
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -86,6 +87,7 @@ def find(
     tokenizing: ExistingTokenizer | None = None,
     record: DataRecord | None = None,
     rules: Rules = CURRENT,
+    legacy: Sequence[str] = (),
 ) -> CorpusFiles:
     """Return the corpus of a task.
 
@@ -93,7 +95,7 @@ def find(
 
     Args:
         heldout: "valid" or "test".
-        columns, tokenizing: As in `dialogues.select`.
+        columns, tokenizing, legacy: As in `dialogues.select`.
         record: That of the run, whose files are then used.
         rules: Those of the run, if it has no record.
     """
@@ -107,8 +109,8 @@ def find(
     files = SplitFiles.recorded(record, data_dir) or _search(corpus, data_dir, heldout, rules)
     train = files.train
     kept = files.heldout
-    train = dialogues.select(train, columns, tokenizing)
-    kept = kept and dialogues.select(kept, columns, tokenizing)
+    train = dialogues.select(train, columns, tokenizing, legacy)
+    kept = kept and dialogues.select(kept, columns, tokenizing, legacy)
     for text in filter(None, (train, kept)) if may_fetch else ():
         for line in text.remarks:
             say(line)

@@ -10,9 +10,9 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
 
-from benchmarks.common.loading import tables
+from benchmarks.common.loading import limits, tables
 from benchmarks.nlp.loading import messages
-from benchmarks.nlp.loading.chat_template import ANSWER_MARK, Conversation
+from benchmarks.nlp.loading.chat_template import ANSWER_MARK, Conversation, answer_start
 from benchmarks.nlp.loading.texts import Part, Text
 from benchmarks.nlp.loading.tokenizing import ExistingTokenizer, SavedTokenizer, for_transformers
 from horovod_dpsgd.errors import DataError
@@ -21,7 +21,9 @@ FORMAT = 2  # increase it when the same records give another text
 MISREAD = re.compile(r"""["'](history|context|tools|tool_calls|function\w*|\w+_kwargs)["']:|'prompt': .[<\[]""")
 CHATS = (("messages",), ("conversations",))
 PAIRS = (("instruction", "output"), ("prompt", "completion"), ("instruction", "response"))
+PARTIAL_ANSWERS = "untrained_answer_starts"  # in the recipe's `legacy`
 ESSENTIAL = {"tool_calls", "the content of user messages"}  # without these, a model would learn to invent answers
+OPTIONAL = ("system", "input", "context", "history", "tools", "functions", "chat_template_kwargs")  # columns
 NAME_COLUMNS = (
     "--set data_options.text_column=NAME selects a column of texts or conversations, and "
     "--set data_options.prompt_column=NAME --set data_options.answer_column=NAME select prompts and answers"
@@ -32,8 +34,17 @@ NO_TEMPLATE = (
 )
 
 
-def select(text: Text, named: tuple[str, ...] | None, tokenizing: ExistingTokenizer | SavedTokenizer | None) -> Text:
-    """Return the text in the named columns, or in the first known layout of the files. Text files need neither."""
+def select(
+    text: Text,
+    named: tuple[str, ...] | None,
+    tokenizing: ExistingTokenizer | SavedTokenizer | None,
+    legacy: Sequence[str] = (),
+) -> Text:
+    """Return the text in the named columns, or in the first known layout of the files. Text files need neither.
+
+    Args:
+        legacy: As in the recipe.
+    """
     answers_only = bool(tokenizing and tokenizing.marks_answers)
     if not (text.reader or named or answers_only):
         return text
@@ -48,7 +59,8 @@ def select(text: Text, named: tuple[str, ...] | None, tokenizing: ExistingTokeni
         raise DataError(f"{text.paths[0]}: {NO_TEMPLATE}")
     how = "by the tokenizer's chat template" if template else "as plain text, since the tokenizer has no chat template"
     remark = f"{text.paths[0]}: the records ({', '.join(columns)}) are rendered {how}"
-    return Dialogues(text.paths, text.reader, (*text.remarks, remark), columns, tokenizer, template, answers_only)
+    remarks = (*text.remarks, remark)
+    return Dialogues(text.paths, text.reader, remarks, columns, tokenizer, template, answers_only, legacy)
 
 
 def _first_row(text: Text, layouts: Sequence[tuple[str, ...]]) -> tuple[tuple[str, ...], object]:
@@ -70,12 +82,19 @@ class Dialogues(Text):
     tokenizer: Any = None  # of transformers; None if it is yet to be trained
     template: object = None
     answers_only: bool = False  # whether the loss covers only the answers
+    legacy: Sequence[str] = ()  # as in the recipe
     unit = "records"
     size_unit = "record"  # to count characters, every record would have to be rendered
 
     def state(self) -> object:
         named_tokens = self.tokenizer and self.tokenizer.special_tokens_map
-        return FORMAT, super().state(), self.template, named_tokens, self.answers_only
+        state = FORMAT, super().state(), self.template, named_tokens, self.answers_only
+        return (*state, "whole answers") if self._whole_answers else state
+
+    @property
+    def _whole_answers(self) -> bool:
+        """Whether the marked tokens are all those after the generation prompt's."""
+        return self.answers_only and PARTIAL_ANSWERS not in self.legacy
 
     def _measure(self) -> int:
         return sum(1 for _ in self.rows(self.columns))
@@ -105,7 +124,18 @@ class Dialogues(Text):
             yield part._replace(warnings=(*part.warnings, *unread), place=place)
 
     def with_open_answer(self, prompt: Any, others: dict[str, Any]) -> Part:
-        """Render a prompt or a conversation as in training, with a placeholder as its last and only marked answer."""
+        """Render a prompt or a conversation as in training, with a placeholder as its last and only marked answer.
+
+        A role's name that the generation prompt lacks is left out of that answer: no user wants to read it.
+        """
+        part = self._with_placeholder(prompt, others)
+        ((start, end),) = part.answers
+        from_content = replace(self, legacy=(*self.legacy, PARTIAL_ANSWERS))
+        ((content, _),) = from_content._with_placeholder(prompt, others).answers
+        start = max(start, len(part.text[:content].rstrip(" ")))
+        return part._replace(answers=((start, end),))
+
+    def _with_placeholder(self, prompt: Any, others: dict[str, Any]) -> Part:
         try:
             if messages.is_chat(prompt):
                 if not self.template:
@@ -131,6 +161,10 @@ class Dialogues(Text):
 
     def _rendered(self, values: Sequence[Any], others: dict[str, Any]) -> Part:
         """Render the values in `columns`. The record's other columns are removed from `others` as they are used."""
+        cells = [*values, *(others.get(name, "") for name in OPTIONAL)]
+        excess = limits.too_long(sum(len(str(cell)) for cell in cells))
+        if excess and limits.UNLIMITED not in self.legacy:
+            raise ValueError(excess)
         if len(values) == 1:
             return self._chat(list(messages.read(values[0])), others)
         prompt, answer = values
@@ -157,16 +191,23 @@ class Dialogues(Text):
         part = Part(prompt + answer + end, ends=not (end or self.template))
         if not answer.strip():
             return part._replace(warnings=("an answer is empty",))
-        return part._replace(answers=((len(prompt), len(part.text)),))
+        start = len(prompt)
+        if self._whole_answers:
+            last = prompt[-1:]
+            start += answer_start(self.tokenizer, last, last + answer) - len(last)
+        return part._replace(answers=((start, len(part.text)),))
 
     def _chat(self, chat: list[messages.Message], others: dict[str, Any], last: int = 0) -> Part:
         """Render a conversation by the template. If `last` is given, only so many last messages are trained."""
+        if len(chat) > limits.MAX_MESSAGES and limits.UNLIMITED not in self.legacy:
+            raise ValueError(f"it has {len(chat):,} messages, and the limit is {limits.MAX_MESSAGES:,}")
         if chat[0]["role"] != "system" and (system := _paragraphs(others.pop("system", None))):
             chat.insert(0, {"role": "system", "content": system})
         tools = [messages.decoded(tool) for tool in _take(others, "tools", list)]
         tools += [{"type": "function", "function": function} for function in _take(others, "functions", list)]
         variables = {"tools": tools or None} | _take(others, "chat_template_kwargs", dict)
-        return self._with_answers(Conversation(self.tokenizer, chat, variables), len(chat) - last if last else 0)
+        conversation = Conversation(self.tokenizer, chat, variables, self._whole_answers)
+        return self._with_answers(conversation, len(chat) - last if last else 0)
 
     def _with_answers(self, conversation: Conversation, first: int) -> Part:
         omitted = conversation.omitted()

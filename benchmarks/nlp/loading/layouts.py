@@ -446,7 +446,7 @@ def _saved(folder: Path) -> list[str]:
     path = folder / "state.json"
     try:
         return [file["filename"] for file in json.loads(text_files.read(path))["_data_files"]]
-    except (ValueError, KeyError, TypeError) as error:
+    except (ValueError, KeyError, TypeError, RecursionError) as error:
         raise DataError(f"{path} is damaged, the list of the Arrow files beside it") from error
 
 

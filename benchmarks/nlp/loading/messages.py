@@ -18,7 +18,8 @@ def decoded(value: Any) -> Any:
     """Parse a list or mapping that is stored as JSON, or as pandas writes it to CSV. Return other values unchanged."""
     if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
         for parse in (json.loads, ast.literal_eval):
-            with suppress(ValueError, SyntaxError, TypeError):  # the caller reports text that it cannot use
+            # The caller reports text that it cannot use. The parsers raise the last two for deep nesting
+            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
                 return parse(value)
     return value
 

@@ -80,7 +80,8 @@ def _configure_pretrained(config: PretrainedConfig, name: str, vocabulary: int, 
     if config.vocab_size < vocabulary:
         raise RecipeError(
             f"model {PREFIX}{name} knows {config.vocab_size} tokens, but the text has {vocabulary}: "
-            "set data_options.tokenizer to the model's own"
+            "set data_options.tokenizer to the model's own, or save the model after "
+            "resize_token_embeddings(len(tokenizer))"
         )
     try:
         config.update(options)
