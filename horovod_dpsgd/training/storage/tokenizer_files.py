@@ -21,7 +21,7 @@ RULES = "tokenizer.json"
 SETTINGS = "tokenizer_config.json"
 CHAT_TEMPLATE = "chat_template.jinja"
 # These belong to one tokenizer_config.json. The other files of a tokenizer only repeat its vocabulary
-WITH_SETTINGS = re.compile(r"tokenizer_config|special_tokens_map|added_tokens|chat_template")
+WITH_SETTINGS = re.compile(r"tokenizer_config|special_tokens_map|chat_template")
 OPTIONAL = ("tokenizer.model", "special_tokens_map.json", "added_tokens.json", CHAT_TEMPLATE, "tekken.json")
 AUTO = "AutoTokenizer"
 PLAIN = "PreTrainedTokenizerFast"  # it has no rules of its own
