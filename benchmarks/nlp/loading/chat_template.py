@@ -217,8 +217,8 @@ def _length_of_shared_tokens(tokenizer: Any, prompt: str, opening: str) -> int:
     return max(0, min(end - len(before), len(opening)))
 
 
-def _shared(one: Sequence[Any], other: Sequence[Any]) -> int:
-    """Return the length of the beginning that two sequences share."""
+def _shared(one: Any, other: Any) -> int:
+    """Return the length of the beginning that two texts or lists share."""
     return len(commonprefix([one, other]))  # noqa: RUF071 (these are not paths)
 
 
