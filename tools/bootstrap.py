@@ -53,8 +53,14 @@ btl = ^uct
     "prte-mca-params.conf": """
 # horovod_dpsgd: a learner has several threads (torch's, Horovod's, ours); bind them to no core, as horovodrun
 hwloc_default_binding_policy = none
+# horovod_dpsgd: a firewall forgets idle connections. Keep ssh's and the daemons' alive, also through an outage
+plm_ssh_agent = ssh-keep-alive : ssh : rsh
+oob_tcp_keepalive_time = 10
+oob_tcp_keepalive_intvl = 6
+oob_tcp_keepalive_probes = 127
 """,
 }
+SSH_AGENT = ROOT / "tools" / "ssh-keep-alive"
 DISK_GB = 12  # needed while torch is installed; 7.5 GB remain in use
 # Prefixes of the variables that configure Horovod's build. Their values are part of the wheel's name in the cache.
 GPU_VARIABLES = ("HOROVOD_GPU", "HOROVOD_NCCL", "HOROVOD_CUDA", "HOROVOD_ROCM")
@@ -218,6 +224,7 @@ def install_mpi(mpi: str) -> None:
     else:
         pip("install", "--no-deps", MPI_WHEELS[mpi], MPI4PY, log="mpi")
     if mpi == "openmpi":
+        shutil.copy(SSH_AGENT, VENV / "bin")
         for name, settings in OPENMPI_SETTINGS.items():
             with open(VENV / "etc" / name, "a") as file:
                 file.write(settings)
@@ -396,7 +403,7 @@ def installed_mpi() -> str:
 
 def mpi_name(mpi: str) -> str:
     if mpi in MPI_WHEELS:
-        return f"{MPI_WHEELS[mpi]} {MPI4PY} {digest(repr(OPENMPI_SETTINGS).encode())}"
+        return f"{MPI_WHEELS[mpi]} {MPI4PY} {digest(repr(OPENMPI_SETTINGS).encode() + SSH_AGENT.read_bytes())}"
     compiler, launcher = (shutil.which(program, path=path_outside()) for program in ("mpicxx", "mpirun"))
     if compiler is None or launcher is None:
         raise Failed("MPI=system, but mpicxx and mpirun are not both on PATH (load your MPI's module?)")

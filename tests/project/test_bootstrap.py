@@ -4,6 +4,7 @@ import importlib.util
 import os
 import re
 import shutil
+import subprocess
 import sys
 from pathlib import Path
 from unittest import mock
@@ -205,14 +206,15 @@ def test_horovodrun_asks_for_ob1_unless_a_pml_is_chosen(horovodrun, variables, m
 
 
 def test_horovodrun_leaves_equal_cards_and_a_chosen_btl_to_open_mpi(horovodrun, capsys):
-    assert horovodrun([MELLANOX, MELLANOX], file="btl = ^uct") == {}
-    assert horovodrun([NO_LINK, NO_LINK], file="btl = ^uct") == {"pml": "ob1"}
+    assert horovodrun([MELLANOX, MELLANOX], file="btl = ^uct,sm") == {}
+    assert horovodrun([NO_LINK, NO_LINK], file="btl = self,tcp") == {"pml": "ob1"}
     assert capsys.readouterr().err == ""
 
 
 @pytest.mark.parametrize(("card", "named"), [(NO_LINK, "no active card"), (("bnxt_en", "4: ACTIVE"), "bnxt_en")])
-def test_horovodrun_takes_tcp_if_the_hosts_cards_differ(horovodrun, capsys, card, named):
-    assert horovodrun([MELLANOX, card]) == openmpi.TCP_ONLY
+def test_horovodrun_takes_tcp_if_the_hosts_cards_differ(horovodrun, bootstrap, capsys, card, named):
+    settings = bootstrap.OPENMPI_SETTINGS["openmpi-mca-params.conf"]
+    assert horovodrun([MELLANOX, card], file=settings) == openmpi.TCP_ONLY
     (line,) = capsys.readouterr().err.splitlines()
     assert "host1: mlx5_core" in line and f"host2: {named}" in line
 
@@ -254,6 +256,25 @@ def test_horovodrun_knows_of_mpi_without_loading_pytorch(monkeypatch):
 
 def test_horovodruns_tcp_option_overrides_the_sites_choice(horovodrun):
     assert horovodrun([MELLANOX], {"OMPI_MCA_pml": "ucx"}, file="osc = ucx", tcp=True) == openmpi.TCP_ONLY
+
+
+@pytest.mark.skipif(shutil.which("ssh") is None, reason="no ssh")
+@pytest.mark.parametrize(
+    ("file", "options", "interval", "count"),
+    [
+        ("", [], 10, 90),
+        ("BatchMode yes", ["-p", "2222"], 10, 90),
+        ("Host other\nServerAliveInterval 44", [], 10, 90),
+        ("Host far\nServerAliveInterval 44", ["-p", "2222"], 44, 3),
+        ("ServerAliveCountMax 7", [], 10, 7),
+        ("", ["-oServerAliveInterval=44"], 44, 3),
+    ],
+)
+def test_open_mpis_ssh_has_keep_alives_unless_the_user_has_chosen(bootstrap, tmp_path, file, options, interval, count):
+    (tmp_path / "config").write_text(f"{file}\n")
+    words = [bootstrap.SSH_AGENT, "-G", "-F", tmp_path / "config", *options, "far", "prted"]  # -G only prints settings
+    settings = subprocess.check_output(words, stdin=subprocess.DEVNULL, text=True).splitlines()
+    assert {f"serveraliveinterval {interval}", f"serveralivecountmax {count}"} <= set(settings)
 
 
 @pytest.fixture

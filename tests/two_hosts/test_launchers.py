@@ -14,7 +14,7 @@ from conftest import HUNG, REPOSITORY
 from support.hosts import mpirun_hosts
 
 from benchmarks.measurements.harness.mpi import is_mpich
-from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
+from benchmarks.measurements.two_hosts.netns import run_on_host1, sshd, why_not
 
 WHO_IS_WHERE = str(Path(__file__).with_name("who_is_where.py"))
 
@@ -31,6 +31,21 @@ def test_plain_mpirun_finds_the_python_of_this_environment_on_both_hosts():
     code = "import socket, sys; sys.stdout.write(f'{socket.gethostname()} {sys.prefix}\\n')"
     done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), "python", "-c", code], timeout=HUNG)
     assert sorted(done.stdout.splitlines()) == [f"host1 {sys.prefix}", f"host2 {sys.prefix}"], done.stderr
+
+
+UNLIKE_CARDS = """
+ip link set eth0 down; ip link set eth0 name enp1s0; ip link set enp1s0 up
+until ssh host2 true; do sleep 0.1; done
+horovodrun -np 2 -H host1:1,host2:1 sh -c 'hostname; ps -eo args'
+"""
+
+
+@pytest.mark.skipif(is_mpich() or not sshd(), reason="it looks for Open MPI's real ssh")
+def test_horovodrun_starts_hosts_whose_cards_have_unlike_names_and_keeps_its_ssh_alive():
+    pytest.importorskip("horovod")
+    done = run_on_host1(["sh", "-ec", UNLIKE_CARDS], timeout=HUNG)
+    assert done.returncode == 0 and "host2\n" in done.stdout, done.stdout + done.stderr
+    assert "ServerAliveInterval=10" in done.stdout
 
 
 @pytest.mark.slow  # each learner loads PyTorch. test_training.py has a cheaper test of Horovod on both hosts
