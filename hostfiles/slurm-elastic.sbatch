@@ -43,10 +43,13 @@ horovod-dpsgd elastic --learners 1 --places "$SLURM_ARRAY_TASK_COUNT" --job "$fo
     --listen "$address" --secret-file "$folder/secret" "$@" &
 learner=$!
 
-# USR2 comes two minutes before the time limit. TERM comes with scancel, and with preemption, where Slurm requeues
+# USR2 comes two minutes before the time limit. TERM comes with scancel, and when a preemption's grace time is over
 is_out_of_time=false
 trap 'is_out_of_time=true; kill "$learner"' USR2
 trap 'kill "$learner"' TERM
+# When the grace time begins, Slurm signals only the task's steps. So a step waits for that, and gives notice
+srun --quiet --nodes=1 --ntasks=1 --ntasks-per-node=1 --mem=0 --mpi=none --output=none \
+    sh -c "trap '' USR1 USR2; trap 'scancel --batch --signal=USR2 ${SLURM_ARRAY_JOB_ID}_$task' TERM; sleep infinity & wait; :" &
 while kill -0 "$learner" 2>/dev/null; do wait "$learner" || true; done # a trap also ends `wait`
 status=0
 wait "$learner" || status=$?

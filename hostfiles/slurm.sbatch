@@ -1,6 +1,6 @@
 #!/bin/bash
 # 16 ranks on 2 hosts, from the root of the clone: sbatch hostfiles/slurm.sbatch [cv|nlp|asr] [train.py's arguments]
-# With --output FOLDER --resume auto a run that reaches the time limit is saved, queued again, and continued.
+# With --output FOLDER --resume auto a run is saved, queued again and continued, at the time limit or at a preemption.
 #SBATCH --job-name=dpsgd
 #SBATCH --nodes=2
 #SBATCH --ntasks-per-node=8
@@ -35,9 +35,17 @@ launch=(mpirun -np "$SLURM_NTASKS" --bind-to none)
 signal=USR2
 if [ "${launch[0]}" = mpirun ] && [[ "$(mpirun --version)" == *HYDRA* ]]; then signal=TERM; fi
 
+# A preemption sends SIGTERM to the job's steps. Open MPI's daemons are one, and would kill the learners at once.
+spared="python -m horovod_dpsgd.system.spared_daemon"
+export PRTE_MCA_prte_launch_agent=${PRTE_MCA_prte_launch_agent:-$spared prted}
+export SLURM_OVERLAP=1 # the step below must not hold up the learners'
+
 "${launch[@]}" python "benchmarks/$program/train.py" "$@" &
 job=$!
 trap 'kill -s "$signal" "$job"' USR2
+# This script hears nothing of a preemption until its grace time is over. So a step waits for it, and gives notice.
+srun --quiet --nodes=1 --ntasks=1 --ntasks-per-node=1 --mem=0 --mpi=none --output=none \
+    sh -c "trap '' USR1 USR2; trap 'scancel --batch --signal=USR2 $SLURM_JOB_ID' TERM; sleep infinity & wait; :" &
 status=0
 while wait "$job" || status=$?; kill -0 "$job" 2>/dev/null; do status=0; done # a trap also ends `wait`
 if [ "$status" = 143 ] && [[ " $* " == *" --resume"[\ =]"auto "* ]]; then # ended by the signal

@@ -16,6 +16,7 @@ from horovod_dpsgd.job.waiting import wait_until
 SCRIPT = REPOSITORY / "hostfiles/slurm.sbatch"
 JOB = """#!/bin/bash
 [ "$1" = --version ] && echo "{version}" && exit
+[ "$1" = --quiet ] && exit # the step that waits for a preemption
 trap 'sleep 0.3; exit 143' {passed_on}
 trap 'exit 1' {deadly}
 echo "$@" >{folder}/started
@@ -118,7 +119,8 @@ def test_a_task_that_is_still_starting_when_the_job_ends_does_not_train_again(lo
     (tmp_path / ".venv/bin").mkdir(parents=True)
     (tmp_path / ".venv/bin/activate").touch()
     (tmp_path / "train.py").write_text(LATE_TASK)
-    programs = {"hostname": "echo 127.0.0.1", "horovod-dpsgd": f'exec {loaded_python} -m horovod_dpsgd."$@"'}
+    launcher = f'exec {loaded_python} -m horovod_dpsgd."$@"'
+    programs = {"hostname": "echo 127.0.0.1", "srun": "", "horovod-dpsgd": launcher}
     number = str(free_address().port % 10000)
     env = executables(tmp_path, **programs) | {"SLURM_ARRAY_JOB_ID": number, "SLURM_ARRAY_TASK_COUNT": "2"}
     words = ["bash", REPOSITORY / "hostfiles/slurm-elastic.sbatch", "train.py"]

@@ -27,7 +27,8 @@ with Job(*sys.argv[1:]) as job:
     leaving = places[output("squeue", "--noheader", "--jobs=1_1", "--format=%N").strip()]
     gone = job.news(leaving)["pid"]
 
-    output("scancel", "--batch", "--signal=USR2", "1_1")  # as before the time limit
+    job.until(lambda: "Name=sh" in output("scontrol", "show", "step", "1_1"))
+    output("scancel", "--signal=TERM", "1_1")  # as at a preemption. The script then gets the time limit's notice
     job.until_together(1 - leaving)
     after = job.until_together(0, 1, gone=[gone])
     assert before - {gone} == {after[1 - leaving]["pid"]} and after[leaving]["began"] > 50

@@ -5,23 +5,33 @@ import shutil
 import sys
 
 import pytest
-from conftest import HUNG, REPOSITORY
+from conftest import HUNG, REPOSITORY, slow
 
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
 
 LEARNER = """
 import os, signal, sys, time
-signal.signal(signal.SIGUSR2, lambda *_: sys.exit(143))
+asked = []
+signal.signal(signal.SIGUSR2, lambda *_: asked.append(True))
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
 print("learner on", os.uname().nodename, *sys.argv[1:], flush=True)
-time.sleep(60)
+while not asked:
+    time.sleep(0.1)
+open(f"saved-{os.getpid()}", "w").close()
+while sum(name.startswith("saved-") for name in os.listdir()) < 16:
+    time.sleep(0.1)
+sys.exit(143)
 """
-# Before the time limit Slurm signals only the script. `scancel --batch` does the same.
+# Before the time limit Slurm signals only the script, and at a preemption only the steps. scancel does the same.
+TIME_LIMIT = "scancel --batch --signal=USR2 1"
+PREEMPTION = "scancel --signal=TERM 1"
 JOB = """
 set -e
 sbatch --output=log slurm.sbatch --resume auto
 until [ "$(grep -c learner log)" = 16 ]; do sleep 0.1; done
-scancel --batch --signal=USR2 1
-until scontrol show job 1 | grep Restarts=1; do sleep 0.1; done
+until [ "$(scontrol show step 1 | grep -c '^StepId=1.[0-9]')" = 2 ]; do sleep 0.1; done
+{notice}
+until scontrol show job 1 | grep -E 'Restarts=1|FAILED'; do sleep 0.1; done
 """
 
 WITHOUT_MPI = """
@@ -47,8 +57,11 @@ pytestmark = [
 ]
 
 
-@pytest.mark.parametrize("launcher", ["mpirun", "srun"])
-def test_a_job_is_asked_to_end_and_queued_again(tmp_path, launcher):
+@pytest.mark.parametrize(
+    ("launcher", "notice"),
+    [("mpirun", PREEMPTION), ("srun", TIME_LIMIT), slow("mpirun", TIME_LIMIT), slow("srun", PREEMPTION)],
+)
+def test_a_job_is_asked_to_end_and_queued_again(tmp_path, launcher, notice):
     for name, text in {".venv/bin/activate": "", "benchmarks/cv/train.py": LEARNER}.items():
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text(text)
@@ -56,10 +69,11 @@ def test_a_job_is_asked_to_end_and_queued_again(tmp_path, launcher):
     (tmp_path / "slurm.sbatch").write_text(script.replace("--mpi=pmix", "--mpi=none"))  # these learners do not use MPI
     (tmp_path / "slurm").mkdir()
     slurm = ["sh", str(REPOSITORY / "benchmarks/measurements/two_hosts/slurm.sh"), str(tmp_path / "slurm")]
-    done = run_on_host1([*slurm, "sh", "-c", JOB], timeout=HUNG, cwd=tmp_path)
+    done = run_on_host1([*slurm, "sh", "-c", JOB.format(notice=notice)], timeout=HUNG, cwd=tmp_path)
     log = (tmp_path / "log").read_text()
     assert "Restarts=1" in done.stdout, done.stdout + done.stderr + log
     assert [log.count(f"learner on host{n} --resume auto") for n in (1, 2)] == [8, 8]
+    assert len(list(tmp_path.glob("saved-*"))) == 16
 
 
 def test_srun_without_pmix_starts_learners_on_two_hosts(tmp_path, loaded_python):
