@@ -14,7 +14,7 @@ import sys
 from typing import TYPE_CHECKING, cast
 
 from horovod_dpsgd import lazily, moved
-from horovod_dpsgd.system import processes
+from horovod_dpsgd.system import processes, ucx
 
 if TYPE_CHECKING:
     from horovod_dpsgd.job.learners import Learners
@@ -76,4 +76,6 @@ if processes.is_elastic() and processes.size_by_pytorch() == 1:  # now, before t
     from horovod_dpsgd.pytorch.process_groups import use_in_memory_store_for_one_rank
 
     use_in_memory_store_for_one_rank()
+if processes.is_launched():  # now, because the script may start MPI itself, as by hvd.init()
+    ucx.configure_tcp()
 processes.call_import_hook()

@@ -24,15 +24,14 @@ from horovod_dpsgd.doctor.probes import HEAD_START, TIME_LIMIT, attempt
 from horovod_dpsgd.doctor.training import check_training
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.gossip.transports.network_trial import rdma_obstacles
-from horovod_dpsgd.job.connecting import connect, describe, has_idle_slowdown
+from horovod_dpsgd.job.connecting import any_connection, connect, describe
 from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups.mpi import MPIGroup
 from horovod_dpsgd.job.hardware import use_device, use_threads
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.system import rdma
+from horovod_dpsgd.system import rdma, tcp
 from horovod_dpsgd.system.processes import environment_rank, is_elastic
-from horovod_dpsgd.system.tcp import SLOW_START_ADVICE
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, bytes_of, count
 
 DEFAULT_MODEL = "507MB"  # VGG11, the largest of the paper's
@@ -119,8 +118,7 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     everyone = learners.gather(probes.collect(learners))
     judges = findings.judge_launch, findings.judge_cores, findings.judge_gpus, findings.judge_versions
     report.add(*(judge(everyone) for judge in judges))
-    if has_idle_slowdown(learners):
-        report.add(Finding("warn", "TCP", SLOW_START_ADVICE))
+    check_tcp(learners, report)
     if not learners.group.uses_mpi:
         report.add(Finding("skip", "MPI library", "not used: only mpirun and AD-PSGD need one"))
         try_exchange(learners, args.model_size or EXCHANGED, args.compression, report)
@@ -155,6 +153,14 @@ def examine(learners: Learners, args: argparse.Namespace, report: Report) -> Non
     env = [name for name in ("PATH", "PYTHONPATH") if name in os.environ]
     cores = max(1, int(findings.cores_a_learner(everyone)))
     report.say(findings.flags(library, learners.hosts, cores, env, has_rdma, os.geteuid() == 0))
+
+
+def check_tcp(learners: Learners, report: Report) -> None:
+    """Name the settings for distant hosts, before an exchange that may time out without them. Collective."""
+    if any_connection(learners, tcp.slows_down_when_idle):
+        report.add(Finding("warn", "TCP", tcp.SLOW_START_ADVICE))
+    if any_connection(learners, tcp.is_distant_without_bbr):
+        report.add(Finding("warn", "lost packets", tcp.BBR_ADVICE))
 
 
 def try_window_and_message(learners: Learners, args: argparse.Namespace, report: Report) -> None:

@@ -3,16 +3,19 @@
 import functools
 import logging
 import os
+import socket
 import sys
+from collections.abc import Callable
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import hardware, shutdown
 from horovod_dpsgd.job.elastic import learners as elastic
 from horovod_dpsgd.job.groups import mpi
 from horovod_dpsgd.job.groups.find import TORCHRUN, find
+from horovod_dpsgd.job.keepalive import KeepAlive
 from horovod_dpsgd.job.learners import Learners, describe
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.system import network, processes, tcp
+from horovod_dpsgd.system import processes, tcp
 
 log = logging.getLogger(__name__)
 
@@ -64,17 +67,27 @@ def _connect() -> Learners:
     if is_launched or learners.size > 1:
         place = processes.RankInfo(learners.rank, learners.size, learners.local_rank, learners.local_size)
         processes.export_rank_info(place)
-    if has_idle_slowdown(learners) and learners.rank == 0:
+    if learners.nodes > 1:
+        learners.whereabouts.keepalive = KeepAlive(_other_hosts(learners))
+        learners.whereabouts.keepalive.start()
+    if any_connection(learners, tcp.slows_down_when_idle) and learners.rank == 0:
         log.warning(tcp.SLOW_START_ADVICE)
     return learners
 
 
-def has_idle_slowdown(learners: Learners) -> bool:
-    """Return whether a connection between the job's hosts needs `tcp.SLOW_START_ADVICE`. Collective."""
+def _other_hosts(learners: Learners) -> dict[str, str]:
+    """Return the names of the job's other hosts, by their addresses. Collective."""
+    own = tcp.own_addresses()
+    everyone = zip(learners.hosts, learners.gather(own), strict=True)
+    return {address: host for host, addresses in everyone for address in addresses - own}
+
+
+def any_connection(learners: Learners, test: Callable[[socket.socket], bool]) -> bool:
+    """Return whether `test` holds for any connection between the job's hosts. Collective."""
     if learners.nodes == 1:
         return False
-    peers = set().union(*learners.gather(set(network.addresses().values())))
-    return any(learners.gather(tcp.any_slows_down_when_idle(peers)))
+    hosts = learners.whereabouts.of_job.keepalive.hosts
+    return any(learners.gather(any(peer in hosts and test(connection) for connection, _, peer in tcp.connections())))
 
 
 def _end(learners: Learners) -> None:

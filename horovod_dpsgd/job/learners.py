@@ -162,7 +162,7 @@ class Learners(Placement):
         except PeerLost as error:
             raise RuntimeError(self.whereabouts.with_skips(str(self.group.lost(error)))) from error
         except RuntimeError as error:  # of many kinds and places, which know nothing of skips
-            error.args = (self.whereabouts.with_skips(str(error)),)
+            self.whereabouts.explain(error)
             raise
 
     def wait_until(self, done: Callable[[], bool], what: str) -> None:

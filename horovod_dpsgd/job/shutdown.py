@@ -54,7 +54,9 @@ def _end_job_if_failed() -> None:
     error = uncaught_exception()
     if error is None or os.getpid() not in _groups:
         return
-    line = _announce(f"{type(error).__name__}: {error}")
+    reason = f"{type(error).__name__}: {error}"
+    advice = _groups[os.getpid()].advice(error)
+    line = _announce(f"{reason}. {advice}" if advice else reason)
     # The script's exit handlers report errors and flush metrics. One that waits for other learners never returns
     faulthandler.dump_traceback_later(HANDLER_SECONDS, file=STANDARD_ERROR, exit=True)
     atexit.unregister(_end_job_if_failed)

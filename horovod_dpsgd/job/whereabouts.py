@@ -14,8 +14,10 @@ from itertools import groupby
 from typing import NamedTuple
 
 from horovod_dpsgd.job.groups import Mailbox
+from horovod_dpsgd.job.keepalive import KeepAlive
 from horovod_dpsgd.job.transfers import TransferWatch
-from horovod_dpsgd.job.waiting import UNEQUAL, CallError, log, wait_until
+from horovod_dpsgd.job.waiting import UNEQUAL, CallError, StallError, log, wait_until
+from horovod_dpsgd.system import tcp
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
 LISTEN_EVERY = 1.0  # seconds between polls for messages while not waiting
@@ -27,6 +29,7 @@ HOW_TO_SKIP = (
     "Call optimizer.step() on every rank, for every batch. To leave out an update, precede it with "
     "`for p in model.parameters(): p.grad = None`"
 )
+NETWORK_AS_CAUSE = "The network between the hosts is a possible cause"
 
 
 class Skip(NamedTuple):
@@ -83,7 +86,8 @@ class Whereabouts:
         job_ranks: The number that each of these ranks has in the whole job, by which messages name it.
         inspect_script: Returns what is known about the script. Any thread may call it.
         stall_hint: Returns a sentence on where else the script may be waiting, or None.
-        noted_skip: This process's last skip. It, `inspect_script` and `stall_hint` are used only on `of_job`.
+        keepalive: Knows which hosts do not answer.
+        noted_skip: This process's last skip. It and the three before are used only on `of_job`.
     """
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
@@ -93,6 +97,7 @@ class Whereabouts:
         self.job_ranks: Sequence[int] = range(len(hosts))
         self.inspect_script: Callable[[], Script] = Script
         self.stall_hint: Callable[[], str | None] = lambda: None
+        self.keepalive = KeepAlive({})
         self.noted_skip: Skip | None = None
         self._mailbox = mailbox
         self._hosts = hosts
@@ -148,7 +153,8 @@ class Whereabouts:
     def wait_for(self, done: Callable[[], bool], describe: Callable[[], str], stall_timeout: float) -> None:
         """Wait like `waiting.wait_until`. Messages also say which call each rank is in; only one rank warns.
 
-        The timeout counts from the last time that a waiting rank has seen data move between hosts.
+        The timeout counts from the last time that a waiting rank has seen data move between hosts. After an outage
+        of the network it also allows for TCP's backoff.
         """
         if done():  # the usual case, in every step
             if time.perf_counter() >= self._next_listening:
@@ -158,6 +164,14 @@ class Whereabouts:
         start = time.perf_counter()
         tell_at = start + min(TELL_AFTER, stall_timeout / 2 or TELL_AFTER)
         watch_transfers = job._transfer_check(stall_timeout)
+        excused_until = 0.0
+
+        def busy_at() -> float:
+            nonlocal excused_until
+            # When the link is back, TCP may pause for as long again. Only one outage counts, so that the wait ends
+            if not excused_until and job.keepalive.silent_at >= start:
+                excused_until = job.keepalive.silent_at + min(tcp.LONGEST_BACKOFF, stall_timeout)
+            return max(job._busy_at, excused_until)
 
         def poll() -> bool:
             if done():
@@ -173,6 +187,9 @@ class Whereabouts:
             return False
 
         def line() -> str:
+            silent = ", ".join(job.keepalive.silent_hosts)
+            if silent:
+                return f"{self.describe()}; {describe()}; no answer from {silent}: the network or the host is down"
             if job._busy_at > start:
                 return f"{self.describe()}; {job._busy_notice}"
             advice = f". {UNEQUAL}" if self.steps and self._call == "step()" else ""
@@ -182,7 +199,7 @@ class Whereabouts:
             return self.with_skips(f"{self.describe()}; {describe()}{advice}")
 
         try:
-            wait_until(poll, line, stall_timeout, warn=self._warn, busy_at=lambda: job._busy_at)
+            wait_until(poll, line, stall_timeout, warn=self._warn, busy_at=busy_at)
         except RuntimeError:  # the job ends, and the others' messages are still to name this call
             self._waits_in = ""
             raise
@@ -237,6 +254,15 @@ class Whereabouts:
         """Tell the others at once, since this process may have ended when they need to know."""
         self.of_job.noted_skip = skip
         self._tell_record()
+
+    def explain(self, error: RuntimeError) -> None:
+        """Add possible causes to the message of an error that has ended a wait."""
+        message = str(error)
+        if error.args != (message,):  # mpi4py's exception keeps its code there
+            return
+        if isinstance(error, StallError) and len(set(self.of_job._hosts)) > 1:
+            message += f". {NETWORK_AS_CAUSE}"
+        error.args = (self.with_skips(message),)
 
     def with_skips(self, problem: str, records: Sequence[Record] = ()) -> str:
         """Add to a problem's description which ranks have skipped a step, if any.

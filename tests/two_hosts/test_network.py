@@ -136,12 +136,17 @@ for name, (kind, speed) in sorted(interfaces.with_addresses().items()): print(na
 
 
 ADVICE = """
-from horovod_dpsgd.job.connecting import connect, has_idle_slowdown
+import socket
+from horovod_dpsgd.doctor.__main__ import Report, check_tcp
+from horovod_dpsgd.job.connecting import any_connection, connect
 from horovod_dpsgd.system import tcp
 learners = connect()
-assert not tcp.any_slows_down_when_idle({"10.77.0.3"}), "connections to other hosts than the job's do not count"
+assert any_connection(learners, lambda each: each.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
 tcp.SETTING.write_text("0")
-assert not has_idle_slowdown(learners)
+assert not any_connection(learners, tcp.slows_down_when_idle)
+check_tcp(learners, Report(learners.rank == 0))
+learners.whereabouts.keepalive.hosts = {"10.77.0.3": "host3"}
+assert not any_connection(learners, lambda _: True), "connections to other hosts than the job's do not count"
 """
 
 
@@ -156,3 +161,34 @@ def test_a_distant_link_names_the_setting_for_idle_connections(loaded_python, tm
     script.write_text(on_each_host(f"ip route change 10.77.0.0/24 dev eth0 congctl {control}") + ADVICE)
     done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), loaded_python, str(script)], HUNG, rate=rate)
     assert done.returncode == 0 and done.stderr.count("tcp_slow_start_after_idle=0") == warnings, done.stderr
+    assert done.stdout.count("tcp_congestion_control=bbr") == warnings
+
+
+OUTAGE = """
+import socket, subprocess, sys, time
+from benchmarks.measurements.two_hosts.netns import on_host
+from horovod_dpsgd.job import keepalive
+
+def until(condition):
+    while not condition():
+        time.sleep(0.05)
+
+keepalive.LOOK_EVERY = 0.05
+watch = keepalive.KeepAlive({"10.77.0.2": "host2"})
+watch.start()
+server = socket.create_server(("10.77.0.1", 5000))
+caller = "import signal, socket; kept = socket.create_connection(('10.77.0.1', 5000)); signal.pause()"
+subprocess.Popen([*on_host("host2"), sys.executable, "-c", caller])
+connection, _ = server.accept()
+until(lambda: connection.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE))
+subprocess.run([*on_host("host2"), "ip", "route", "add", "blackhole", "10.77.0.1"], check=True)
+connection.send(b"x")
+until(lambda: watch.silent_hosts == ["host2"])
+subprocess.run([*on_host("host2"), "ip", "route", "del", "blackhole", "10.77.0.1"], check=True)
+until(lambda: not watch.silent_hosts)
+"""
+
+
+def test_a_later_connection_is_kept_alive_and_shows_an_outage():
+    done = run_on_host1([sys.executable, "-c", OUTAGE], HUNG, cwd=Path(__file__).parents[2])
+    assert done.returncode == 0, done.stderr

@@ -45,8 +45,6 @@ def under_ucx(pml, networks, *words, **keywords):
     settings = {"pml": pml, "opal_common_ucx_tls": "any", "opal_common_ucx_devices": "any"}
     options = [word for name, value in settings.items() for word in ("--mca", name, value)]
     options += ["-x", "UCX_TLS"]
-    # UCX's own Put over TCP crashes if a read in its middle finds no data. Without it, UCX emulates Put by messages
-    options += ["-x", "UCX_TCP_PUT_ENABLE=n"]
     return on_two_hosts(networks, *options, *words, **keywords)
 
 
@@ -138,9 +136,10 @@ def test_all_ranks_send_messages_if_one_host_refuses_a_window(loaded_python):
 
 # Each rank's gradient is its rank. One message is never read
 TRAINS = """
-import torch
+import os, torch
 import horovod_dpsgd as dpsgd
 job = dpsgd.init()
+assert os.environ["UCX_TCP_PUT_ENABLE"] == "n"
 model = torch.nn.ParameterList([torch.zeros(1)])
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), lr=1), model)
 job.group.mailbox().send("unread", 0)

@@ -135,6 +135,10 @@ class Group(ABC):
         """Return the error to raise when the connection to a learner is lost."""
         return error
 
+    def advice(self, error: BaseException) -> str:
+        """Return a possible remedy, if this uncaught error is one of the backend's, or else an empty string."""
+        return ""
+
     def leave(self) -> None:
         """Note that this learner's script has ended, for those who wait for it."""
         return None

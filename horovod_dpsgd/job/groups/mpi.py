@@ -17,7 +17,7 @@ from torch import Tensor
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.groups.group import Done, Group, Mailbox
 from horovod_dpsgd.job.waiting import wait_until
-from horovod_dpsgd.system import cgroups, processes
+from horovod_dpsgd.system import cgroups, processes, ucx
 from horovod_dpsgd.terminal import installed
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ log = logging.getLogger(__name__)
 # Bytes of one message. MPI 3 counts elements in 32 bits, and Open MPI 5 has no other calls. Some transports take no
 # messages of more than 2 or 4 GB (open-mpi/ompi#7058).
 LARGEST = 2**30
+MOST_CONNECTED = 64  # ranks that all connect at the start. Larger jobs run within a cluster, and may never need that
 
 _sessions: list[MPI.Session] = []
 _mailboxes: list[MPIMailbox] = []  # until they are freed
@@ -114,6 +115,7 @@ class MPIGroup(Group):
         self.size = world.size
         self.host = MPI.Get_processor_name()
         self.node = local.bcast(world.rank, root=0)
+        self._has_several_nodes = local.size < world.size
 
     def all_reduce(self, out: Tensor, own: Tensor | None = None, largest: bool = False) -> Done:
         from mpi4py import MPI
@@ -158,6 +160,13 @@ class MPIGroup(Group):
     def free(self) -> None:
         self.world.Free()
 
+    def advice(self, error: BaseException) -> str:
+        from mpi4py import MPI
+
+        if isinstance(error, MPI.Exception) and self._has_several_nodes and self.name.startswith("Open MPI"):
+            return f"If RDMA cards do not connect the hosts: {openmpi.TCP_ADVICE}"
+        return ""
+
     def abort(self, reason: str) -> NoReturn:
         from mpi4py import MPI
 
@@ -182,22 +191,36 @@ def everyone() -> MPIGroup:
         os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")
     if processes.is_launched():
         openmpi.prefer_fast_networks()
+        ucx.configure_tcp()
     openmpi.allow_shared_windows()
     installed.load_mpi()
     from mpi4py import MPI
 
-    _wait_for_all(MPI.COMM_WORLD)
+    _wait_for_all(MPI.COMM_WORLD, MPI.COMM_WORLD.Ibarrier().Test)
     world = MPI.COMM_WORLD.Dup()
     local = cast("MPI.Intracomm", world.Split_type(MPI.COMM_TYPE_SHARED, key=world.rank))
     if local.size < world.size and MPI.get_vendor()[0] == "Open MPI":
         openmpi.read_latencies()
+    if local.size < world.size <= MOST_CONNECTED:
+        _connect_all(world)
     openmpi.silence_ucx()
     _keep_running()
     return MPIGroup(world, local)
 
 
-def _wait_for_all(world: MPI.Intracomm) -> None:
-    """Wait until all learners have started. If that takes long, one learner on each host warns and names likely causes.
+def _connect_all(world: MPI.Intracomm) -> None:
+    """Open the connections between all ranks. Collective.
+
+    MPI opens each with its first message. In an outage of the network that would fail, whereas an open one survives.
+    """
+    nothing = np.empty(0, np.uint8)
+    requests = [world.Irecv(nothing, lower) for lower in range(world.rank)]
+    requests += [world.Issend(nothing, higher) for higher in range(world.rank + 1, world.size)]
+    _wait_for_all(world, all_done(requests))
+
+
+def _wait_for_all(world: MPI.Intracomm, done: Done) -> None:
+    """Wait until all learners have answered. If that takes long, one on each host warns and names likely causes.
 
     Open MPI uses every network that two hosts seem to share. Docker's bridge has the same address on every host, but
     reaches only the host itself. If the script has started MPI before `prefer_fast_networks`, it waits forever.
@@ -208,7 +231,7 @@ def _wait_for_all(world: MPI.Intracomm) -> None:
         "does not connect the hosts, such as docker's bridge; pick the right one with mpirun --mca btl_tcp_if_include "
         "NETWORK/BITS"
     )
-    wait_until(world.Ibarrier().Test, lambda: message, 0, warn=log.warning if warns else lambda _: None)
+    wait_until(done, lambda: message, 0, warn=log.warning if warns else lambda _: None)
 
 
 def _keep_running() -> None:
