@@ -53,12 +53,14 @@ class Script(NamedTuple):
         collectives: The calls that it has begun in the default process group.
         spare_steps: How many further steps the others can finish without it.
         left_out: The current step, if the script has gone on without it. That is a skip only if another has taken it.
+        steps: The steps that its optimizers have begun, by any algorithm.
     """
 
     collectives: int = 0
     spare_steps: int = 0
     skip: Skip | None = None
     left_out: Skip | None = None
+    steps: int = 0
 
 
 class Record(NamedTuple):
@@ -225,6 +227,15 @@ class Whereabouts:
             if is_blocked and any(skip.is_seen for skip in self._skips()):
                 calls = self.describe_calls({self.rank: own.call, rank: "a collective call of torch.distributed"})
                 raise CallError(f"{calls}, and each waits for the other")
+
+    def ask(self) -> None:
+        """In the `done` of a wait: let the others tell where they are now, instead of after `TELL_AFTER`."""
+        self._waits_in = self._call
+        self._tell_record()
+
+    def records(self) -> dict[int, Record]:
+        """Return what the others have last told, by rank."""
+        return self._records
 
     def answer_peers(self) -> None:
         """Answer the ranks that wait. A thread calls it, because the script may be blocked outside this library."""
