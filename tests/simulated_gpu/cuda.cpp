@@ -8,6 +8,7 @@
 #include <cstring>
 #include <map>
 #include <mutex>
+#include <set>
 
 #include "streams.h"
 
@@ -27,6 +28,7 @@ thread_local int current_device = 0;
 thread_local bool has_context = false;
 auto& mutex = *new std::recursive_mutex;  // of the allocations, the clocks, and what events have recorded
 auto& allocations = *new std::map<void*, size_t>;
+auto& pinned = *new std::set<const void*>;
 auto& stream_clocks = *new std::map<cudaStream_t, Clock>;
 auto& host_clock = *new Clock;
 
@@ -168,15 +170,29 @@ cudaError_t cudaFree(void* memory) {
   return cudaSuccess;
 }
 
-cudaError_t cudaHostAlloc(void** memory, size_t size, unsigned) { return cudaMalloc(memory, size); }
-cudaError_t cudaFreeHost(void* memory) { return cudaFree(memory); }
+cudaError_t cudaHostAlloc(void** memory, size_t size, unsigned) {
+  std::lock_guard lock(mutex);
+  cudaError_t status = cudaMalloc(memory, size);
+  if (status == cudaSuccess) pinned.insert(*memory);
+  return status;
+}
+
+cudaError_t cudaFreeHost(void* memory) {
+  std::lock_guard lock(mutex);
+  pinned.erase(memory);
+  return cudaFree(memory);
+}
+
 cudaError_t cudaHostRegister(void*, size_t, unsigned) { return cudaSuccess; }
 cudaError_t cudaHostUnregister(void*) { return cudaSuccess; }
 cudaError_t cudaMemGetInfo(size_t* free, size_t* total) { return answer(free, *total = DEVICE_MEMORY); }
 cudaError_t cudaMemsetAsync(void*, int, size_t, cudaStream_t) { return count_launch(); }
 
-cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void*) {
-  return answer(attributes, cudaPointerAttributes{});
+cudaError_t cudaPointerGetAttributes(cudaPointerAttributes* attributes, const void* memory) {
+  std::lock_guard lock(mutex);
+  cudaPointerAttributes found{};
+  if (pinned.count(memory)) found.type = cudaMemoryTypeHost;
+  return answer(attributes, found);
 }
 
 cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t size, cudaMemcpyKind kind, cudaStream_t stream) {
