@@ -15,6 +15,7 @@ from horovod_dpsgd.system import processes
 # With a static graph DDP averages in the first backward pass, whatever the other two say (pytorch/pytorch#143580)
 SWITCHES = ("require_backward_grad_sync", "require_forward_param_sync", "static_graph")
 CALLBACKS = ("may_reduce", "broadcast_within")  # of `InSubgroup`
+IGNORED = "_ddp_params_and_buffers_to_ignore"  # a module's attribute
 REGROUP = "let DistributedDataParallel average among the ranks of a learner"
 _OFF: Any = property(lambda _model: False, lambda _model, _wanted: None)
 
@@ -88,9 +89,9 @@ class InSubgroup(Unsynchronized):
         # A communication hook has a process group of its own. A pass in evaluation mode may be that of a single rank
         is_plain = self.training and not (vars(self).get("_comm_hooks") or vars(self).get("_use_python_reducer"))
         self.expects_mean = self.would_synchronize
-        self.is_reducing = bool(is_plain and self.would_synchronize and self.may_reduce and self.may_reduce())
-        if self.broadcast_within:
+        if self.broadcast_within:  # first: a rank that waits there alone keeps the others out of DDP's all-reduce
             self.broadcast_within()
+        self.is_reducing = bool(is_plain and self.would_synchronize and self.may_reduce and self.may_reduce())
 
     def end_step(self) -> None:
         """Collective. DDP reorders its buckets once, in the next forward pass, which some ranks may never run."""
@@ -149,10 +150,16 @@ def ignored(model: nn.Module) -> set[int]:
     """Return the ids of the parameters and buffers that DDP was told to ignore: each learner has its own."""
     ids: set[int] = set()
     for module in model.modules():
-        names = {name.lstrip(".") for name in vars(module).get("_ddp_params_and_buffers_to_ignore", ())}
+        names = {name.lstrip(".") for name in vars(module).get(IGNORED, ())}
         if names:
             ids |= {id(t) for name, t in (*module.named_parameters(), *module.named_buffers()) if name in names}
     return ids
+
+
+def ignore(model: nn.Module, names: set[str]) -> None:
+    """Add the model's parameters of these names to those that are `ignored`."""
+    if names:
+        vars(model)[IGNORED] = sorted(names.union(vars(model).get(IGNORED, ())))
 
 
 def stop_synchronizing(models: Iterable[DistributedDataParallel]) -> None:
