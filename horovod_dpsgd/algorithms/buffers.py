@@ -1,7 +1,10 @@
 """Broadcast a module's buffers among the ranks of a learner, when DistributedDataParallel (DDP) would.
 
 That is before a training pass, and on entering `averaged()`. Trainer and accelerate broadcast after the last backward
-pass instead. Only buffers of the state dict are sent, without BatchNorm's statistics.
+pass instead. Only buffers of the state dict are sent, and usually not BatchNorm's statistics.
+
+DDP also broadcasts before a step's first pass inside `no_sync()`. One rank may run such a pass alone, so that broadcast
+takes place in the step before it.
 """
 
 from collections.abc import Iterator
@@ -15,16 +18,16 @@ from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
 from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.pytorch import ddp, devices
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
-from horovod_dpsgd.pytorch.tensors import is_writable
+from horovod_dpsgd.pytorch.tensors import is_writable, version
 
 
-def shared_buffers(module: nn.Module) -> dict[str, Tensor]:
+def shared_buffers(module: nn.Module, with_statistics: bool = False) -> dict[str, Tensor]:
     """Return the buffers to broadcast.
 
     BatchNorm's statistics do not affect training, and are better averaged. Buffers outside the state dict are usually
     constants or caches. So most models have nothing to send.
     """
-    norms = [each for each in module.modules() if hasattr(each, "track_running_stats")]
+    norms = [each for each in module.modules() if hasattr(each, "track_running_stats") and not with_statistics]
     statistics = [buffer for norm in norms for buffer in norm.buffers(recurse=False)]
     left_out = ddp.ignored(module) | set(map(id, [*statistics, *non_persistent_buffers(module)]))
     return {
@@ -41,21 +44,45 @@ class BufferBroadcast:
         module: Has the buffers.
         gradients: Connects the learner's ranks.
         around: The script's DDP around the module, or None if a framework would have added one.
+        with_statistics: Whether to send BatchNorm's statistics too.
     """
 
-    def __init__(self, module: nn.Module, gradients: LearnerGradients, around: DistributedDataParallel | None) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        gradients: LearnerGradients,
+        around: DistributedDataParallel | None,
+        with_statistics: bool = False,
+    ) -> None:
         self.module = module
         self._gradients = gradients
         self._around = around
+        self._with_statistics = with_statistics
         self._is_due = True
+        self._versions_at_step = self._versions()
+        self._last_pass = gradients.last_pass  # that a broadcast has followed
 
     def before_forward(self) -> None:
         """Broadcast, unless the last pass was inside `no_sync()`. One rank alone may evaluate."""
         if not (self.module.training and torch.is_grad_enabled()) or devices.is_capturing():
             return
-        if self._is_due and self._gradients.synchronize(Phase.BUFFERS).phase == Phase.BUFFERS:
-            self.broadcast()
-        self._is_due = getattr(self._around, "would_synchronize", True) and not self._gradients.is_paused
+        is_synchronized = getattr(self._around, "would_synchronize", True) and not self._gradients.is_paused
+        may_be_alone = self._around is not None and not is_synchronized
+        if self._is_due and not (may_be_alone and self._versions() == self._versions_at_step):
+            self._broadcast_if_all_do()
+        self._is_due = is_synchronized
+
+    def before_step(self) -> None:
+        """Broadcast for the next pass, which may be inside `no_sync()`."""
+        if self._around is not None and self._is_due:
+            self._broadcast_if_all_do()
+            self._is_due = True  # the script may yet change them on its first rank
+            self._versions_at_step = self._versions()
+
+    def _versions(self) -> list[object]:
+        """Return something that changes when the script writes to a buffer."""
+        buffers = shared_buffers(self.module).values()
+        return [(buffer.data_ptr(), 0 if buffer.is_inference() else version(buffer)) for buffer in buffers]
 
     @contextmanager
     def after_backward(self) -> Iterator[None]:
@@ -65,20 +92,29 @@ class BufferBroadcast:
         """
         before = self._gradients.last_pass
         yield
-        if self._gradients.last_pass == before or devices.is_capturing():
-            return
+        if self._gradients.last_pass != before:
+            self.after_pass()
+
+    def after_pass(self) -> None:
+        """Broadcast once after the last backward pass, unless this module is inside `no_sync()`."""
+        is_new = self._last_pass != self._gradients.last_pass
+        self._last_pass = self._gradients.last_pass
+        if is_new and self._gradients.averages(self.module) and not devices.is_capturing():
+            self._broadcast_if_all_do()
+
+    def _broadcast_if_all_do(self) -> None:
         if self._gradients.synchronize(Phase.BUFFERS).phase == Phase.BUFFERS:
             self.broadcast()
 
     def broadcast(self) -> None:
         """Collective among the learner's ranks. A buffer that has another shape on some rank is left out."""
         self._is_due = False
-        buffers = shared_buffers(self.module)
+        buffers = shared_buffers(self.module, self._with_statistics)
         own_layout = {(name, buffer.shape, buffer.dtype) for name, buffer in buffers.items()}
         common = set.intersection(*self._gradients.ranks.gather(own_layout, "the broadcast of buffers"))
         by_dtype: dict[torch.dtype, list[Tensor]] = {}
         for name, _, dtype in sorted(common):
-            by_dtype.setdefault(dtype, []).append(buffers[name])
+            by_dtype.setdefault(dtype, []).append(buffers[name].data)  # a graph may have saved the buffer
 
         group = self._gradients.group
         with group.in_sequence(self._gradients.wait) as finish:

@@ -9,8 +9,8 @@ operations begins with a tiny all-reduce of their `RankStatus`. Ranks that are a
 """
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
 from functools import partial
 from typing import NamedTuple
@@ -76,6 +76,7 @@ class LearnerGradients:
 
     Attributes:
         group: The same ranks, for the gradients.
+        process_group: The argument.
         is_paused: Whether this rank is inside `paused`.
         last_pass: Identifies the last backward pass that has reached a parameter outside `paused`.
         passes_per_step: For each optimizer of a Horovod script, the backward pass from which on gradients are averaged.
@@ -87,14 +88,17 @@ class LearnerGradients:
     ) -> None:
         self.ranks = ranks
         self._on_host = on_host
-        self._process_group = process_group
+        self.process_group = process_group
         if ranks.group.uses_mpi:
             self.group = connect_gpus(ranks, device)
         else:
             self.group = duplicate_for(ranks.group, device, otherwise=on_host)
         self._has_joined = False
         self.is_paused = False
+        self._spared: set[int] = set()  # ids of the parameters that `paused` leaves out
         self._models: dict[Optimizer, nn.Module] = {}
+        self._modules: dict[nn.Module, Callable[[], None]] = {}  # of `add_module`
+        self._in_buckets: set[int] = set()  # of `left_to_ddp`
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
         self._left_out: set[int] = set()  # ids of the parameters that a DDP of the learner's own averages
         self._hooks: dict[Tensor, RemovableHandle] = {}
@@ -122,6 +126,22 @@ class LearnerGradients:
         del self._passes[optimizer]
         self._counts_passes = False
         self._overlapped = None
+        self._forget_removed()
+
+    def add_module(self, module: nn.Module, after_pass: Callable[[], None]) -> None:
+        """Average its gradients in every backward pass, even without an optimizer. All ranks must add the same ones.
+
+        Args:
+            after_pass: Called after each backward pass that has averaged gradients.
+        """
+        self._modules[module] = after_pass
+        self._add_hooks()
+
+    def remove_module(self, module: nn.Module) -> None:
+        del self._modules[module]
+        self._forget_removed()
+
+    def _forget_removed(self) -> None:
         for p in self._hooks.keys() - set(self._parameters()):
             self._hooks.pop(p).remove()
         self._ddp = {model: ids for model, ids in self._ddp.items() if ids & set(map(id, self._hooks))}
@@ -134,7 +154,7 @@ class LearnerGradients:
         for model in models:
             if model not in self._ddp:
                 ids = ddp.in_buckets(model)
-                restricted = ddp.keep_within(model, self._process_group, self._are_all_in_forward)
+                restricted = ddp.keep_within(model, self.process_group, self._are_all_in_forward)
                 self._ddp[restricted] = ids
 
     def skip_ddp_parameters(self, models: Sequence[DistributedDataParallel]) -> None:
@@ -150,14 +170,29 @@ class LearnerGradients:
                 self._hooks[p] = hooks.after_gradient(p, partial(self._note_gradient, id(p)))
 
     @contextmanager
-    def paused(self) -> Iterator[None]:
-        """Inside the block a rank may run backward passes alone."""
-        before = self.is_paused
-        self.is_paused = True
+    def paused(self, spared: Iterable[Tensor] = ()) -> Iterator[None]:
+        """Inside the block a rank may run backward passes alone, unless they reach one of the `spared` parameters."""
+        ids = set(map(id, spared))
+        with self._set_pause(True, ids & self._spared if self.is_paused else ids):
+            yield
+
+    def resumed(self) -> AbstractContextManager[None]:
+        """Inside the block an outer `paused` has no effect."""
+        return self._set_pause(False, set())
+
+    @contextmanager
+    def _set_pause(self, is_paused: bool, spared: set[int]) -> Iterator[None]:
+        before = self.is_paused, self._spared
+        self.is_paused = is_paused
+        self._spared = spared
         try:
             yield
         finally:
-            self.is_paused = before
+            self.is_paused, self._spared = before
+
+    def averages(self, module: nn.Module) -> bool:
+        """Return whether a backward pass would now average the gradients of this module."""
+        return not self.is_paused or self._spared.issuperset(map(id, module.parameters()))
 
     @contextmanager
     def joined(self) -> Iterator[None]:
@@ -175,10 +210,12 @@ class LearnerGradients:
         for optimizer, model in self._models.items():
             everything.extend(model.parameters())
             everything.extend(parameters_of(optimizer))
+        for module in self._modules:
+            everything.extend(module.parameters())
         return [p for p in dict.fromkeys(everything) if id(p) not in ignored]
 
     def _ignored(self) -> set[int]:
-        models = self._models.values()
+        models = [*self._models.values(), *self._modules]
         return self._left_out.union(*map(ddp.ignored, models), *map(rank_local.unclaimed, models))
 
     # Forward and backward passes
@@ -201,13 +238,22 @@ class LearnerGradients:
             yield
         self._averaged = averaged
 
+    @contextmanager
+    def left_to_ddp(self, parameters: Iterable[Tensor]) -> Iterator[None]:
+        """The block is a backward pass on all ranks, in which DDP's buckets average the gradients of `parameters`."""
+        self._in_buckets = set(map(id, parameters))
+        try:
+            yield
+        finally:
+            self._in_buckets = set()
+
     def _are_all_in_forward(self) -> bool:
         return not self.is_paused and self.synchronize(Phase.FORWARD).phase == Phase.FORWARD
 
     def _note_gradient(self, key: int, _gradient: Tensor) -> None:
         self._averaged.discard(key)
         self._consumed.discard(key)
-        if self.is_paused:
+        if self.is_paused and key not in self._spared:
             self._passes = Counter(self.passes_per_step)  # the script marks its last pass by itself
         else:
             self._fresh.add(key)
@@ -220,6 +266,7 @@ class LearnerGradients:
         """Average the gradients of a backward pass that DDP has not averaged."""
         fresh = self._fresh
         self._fresh = set()
+        self._averaged |= self._in_buckets
         used = [model for model, ids in self._ddp.items() if ids & fresh]
         for model in used:
             if model.is_reducing:
@@ -231,8 +278,13 @@ class LearnerGradients:
                 model.expects_mean = False
         if is_due and self._count_pass(fresh):
             local = self._unaveraged(self._parameters()) - self._consumed
-            if local:
+            if self.is_paused:
+                local &= self._spared
+            if local or self._in_buckets:  # another rank may have gradients beside the buckets
                 self._sync(Phase.BACKWARD, local)
+            if not backward.is_nested():
+                for after_pass in self._modules.values():
+                    after_pass()
         self._versions = {each: _gradient_versions(each) for each, passes in self.passes_per_step.items() if passes > 1}
 
     def _count_pass(self, fresh: set[int]) -> bool:

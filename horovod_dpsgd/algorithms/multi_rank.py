@@ -68,18 +68,7 @@ class Replicated(Replica):
         self._is_elastic = fixed is not learners  # DDP's group is then the learner, and no rank calls `join()`
         # Stochastic rounding can leave the ranks' weights unequal at a handover
         self.may_load_unequal_weights = self._is_elastic
-        device = parameters_of(optimizer)[0].device
-        key = (fixed.group, distributed.group.WORLD, self.size, device)
-        if key not in _gradients:
-            if self._is_elastic:
-                ranks = fixed.among(range(self.size))
-                _gradients[key] = LearnerGradients(ranks, SharedMemoryGroup(ranks), device, process_group=None)
-            else:
-                process_group = _process_group(learners, members)
-                ranks = fixed.among(own_ranks)
-                _gradients[key] = LearnerGradients(ranks, ranks.group, device, process_group)
-        self.gradients = _gradients[key]
-        self.gradients.ranks = replace(self.gradients.ranks, stall_timeout=fixed.stall_timeout)
+        self.gradients = gradients_of_learner(learners, members, parameters_of(optimizer)[0].device)
         self.gradients.add(optimizer, model)
 
     # The weights
@@ -223,6 +212,29 @@ class Replicated(Replica):
         distinct = set(self.learners.gather(own))  # one for each learner, if its ranks agree
         if len(distinct) > self.counterparts.size:
             raise ModelError("the ranks of a learner have loaded different weights: place ranks on hosts as before")
+
+
+def gradients_of_learner(learners: Learners, members: list[list[int]], device: torch.device) -> LearnerGradients:
+    """Return what averages gradients among the ranks of this learner. The first call is collective.
+
+    Args:
+        learners: All ranks of the job.
+        members: The ranks of each learner.
+    """
+    (own_ranks,) = (ranks for ranks in members if learners.rank in ranks)
+    fixed = learners.fixed_group
+    key = (fixed.group, distributed.group.WORLD, len(own_ranks), device)
+    if key not in _gradients:
+        if fixed is not learners:  # an elastic job
+            ranks = fixed.among(range(len(own_ranks)))
+            _gradients[key] = LearnerGradients(ranks, SharedMemoryGroup(ranks), device, process_group=None)
+        else:
+            process_group = _process_group(learners, members)
+            ranks = fixed.among(own_ranks)
+            _gradients[key] = LearnerGradients(ranks, ranks.group, device, process_group)
+    gradients = _gradients[key]
+    gradients.ranks = replace(gradients.ranks, stall_timeout=fixed.stall_timeout)
+    return gradients
 
 
 def _cut_into_rows(parameters: FlatParameters, rows: int, row_length: int) -> list[list[tuple[int, slice]]]:

@@ -29,8 +29,6 @@ def wants_ssgd(job: Learners) -> bool:
     name = job.fixed_group.broadcast(os.environ.get(ALGO))
     if name not in (None, "", "ssgd", "dpsgd"):
         raise ValueError(f"{ALGO} is {name!r}: ssgd averages gradients, dpsgd does what the script says")
-    if name == "ssgd" and job.rank == 0:  # the variable may be left over from another run
-        log.warning("%s=ssgd is set: gradients are averaged, and no weights", ALGO)
     return bool(name == "ssgd")
 
 

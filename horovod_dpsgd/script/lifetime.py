@@ -22,7 +22,8 @@ def before_new_optimizer(job: Learners, model: nn.Module) -> None:
     """Warn about likely setup mistakes, and close the optimizers that all learners have dropped. Collective."""
     if job.size == 1 and TORCHRUN in os.environ and not is_elastic():
         log.warning("torchrun has started one process, which averages with nobody: give it --nproc-per-node")
-    if job.size > 1 and job.rank == 0 and any(other.usage.steps for other in of_model(model, job.group)):
+    trained = [other for other in of_model(model, job.group) if other.usage.steps]
+    if job.rank == 0 and any(other.replica.counterparts.size > 1 for other in trained):
         log.warning(
             "an open DecentralizedOptimizer has trained this model: all learners continue from learner 0's weights. "
             "Call its close() first, to continue from their mean"

@@ -40,6 +40,7 @@ from horovod_dpsgd.script.epochs import Epochs, Intervals
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state import state_sync
 from horovod_dpsgd.script.step.participant import Participant, answer_peers
+from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.script.wrapper import Wrapper, unless_wrapped_has_it
 from horovod_dpsgd.system import processes
 
@@ -100,6 +101,9 @@ class DecentralizedOptimizer(Wrapper):
         slow_momentum: Spread most of each update over many steps, so that learners drift apart less. It helps runs of
             a thousand steps or more, and harms short ones. It needs `rescale_updates=True`, PyTorch's Adam or AdamW,
             and two more bytes of memory for each weight.
+        own_parameters: The model's parameters that each rank trains for itself, such as `model.users.parameters()`.
+            They are never broadcast or averaged, and all others are shared. With `None`, a script for Horovod or DDP
+            keeps those that only a plain optimizer holds.
         named_parameters: Ignored. The names come from `model`.
         backward_passes_per_step: With several `ranks_per_learner`, their gradients are averaged after this many
             backward passes, or else in `synchronize()` or `step()`. Any number of passes can precede a step.
@@ -137,6 +141,7 @@ class DecentralizedOptimizer(Wrapper):
         local_checkpoints: bool = False,
         slow_momentum: bool = False,
         *,
+        own_parameters: Iterable[torch.Tensor] | None = None,
         named_parameters: Iterable[tuple[str, torch.Tensor]] | None = None,
         backward_passes_per_step: int = 1,
         op: int | None = None,
@@ -176,6 +181,8 @@ class DecentralizedOptimizer(Wrapper):
         if is_elastic:
             _check_elastic_options(why_refused)
         optimizer, is_sharded = _combine(optimizer, model, may_be_sharded=has_mesh or is_elastic)
+        if own_parameters is not None:
+            rank_local.name_own(model, own_parameters)
         super().__init__(optimizer)
         scaler.ask_for_every_step(self)
 
@@ -605,6 +612,8 @@ def _combine(
 def _choose_algorithm(job: Learners, asynchronous: bool) -> str:
     """Return the algorithm's name. Collective, because rank 0's environment may ask for SSGD."""
     if choice.wants_ssgd(job):
+        if job.rank == 0:  # the variable may be left over from another run
+            log.warning("%s=ssgd is set: gradients are averaged, and no weights", choice.ALGO)
         return "ssgd"
     return "adpsgd" if asynchronous else "dpsgd"
 

@@ -16,7 +16,7 @@ from horovod_dpsgd.script.checks.drift import DriftCheck
 def after_two_steps(model, exchanged, is_first=True, job_rank=0):
     algorithm = Mock(Decentralized, model=model, step=1, topology=None, optimizer=None, exchange=Mock(PartnerExchange))
     algorithm.learners = Mock(size=2, rank=0, group=Mock(size=2, rank=0))
-    algorithm.counterparts, algorithm.replica = algorithm.learners, Mock(rank=0)
+    algorithm.counterparts, algorithm.replica = algorithm.learners, Mock(rank=0, size=1)
     observers = RuntimeChecks(algorithm, lambda: exchanged, Mock(), Mock(), is_first, job_rank).observers
     for observer in 2 * observers:
         observer.end_step()

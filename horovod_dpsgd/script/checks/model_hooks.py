@@ -31,6 +31,8 @@ class ModelUsage:
         buffer_broadcasts: One for each module whose buffers the ranks of this learner share.
     """
 
+    averaged_by = "optimizer"  # what the script calls `averaged()` on, for messages
+
     def __init__(self, algorithm: Adaptable, model: nn.Module, before_training: Callable[[bool], None]) -> None:
         self.outermost = model
         self._before_training = before_training
@@ -40,7 +42,8 @@ class ModelUsage:
         self._algorithm = algorithm
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
         self._has_trained = self._has_averaged = self._has_ended = self.is_averaging = False
-        self.may_warn = algorithm.learners.rank == 0 and algorithm.learners.size > 1 and algorithm.topology is not None
+        weights_differ = algorithm.replica.counterparts.size > 1 and algorithm.topology is not None
+        self.may_warn = algorithm.learners.rank == 0 and weights_differ
         self._handles: list[RemovableHandle] = []
         self.buffer_broadcasts: list[BufferBroadcast] = []
         replicated = ddp.found_in(model, algorithm.learners.size)  # it may raise, so before the model gets hooks
@@ -141,6 +144,7 @@ class ModelUsage:
             self.may_warn = False
             log.warning(
                 "the model is %s with learner 0's own weights, which differ from the others'. For their mean, do it "
-                "inside `with optimizer.averaged():`, which every learner enters",
+                "inside `with %s.averaged():`, which every learner enters",
                 done,
+                self.averaged_by,
             )

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable
 from torch import Tensor
 
 from horovod_dpsgd.algorithms import rank_local
-from horovod_dpsgd.algorithms.base import Algorithm
+from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.masters import is_narrow
 from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.parameters import running_statistics
@@ -22,7 +22,7 @@ class UnaveragedCheck:
         exchanged: Returns the parameters of all optimizers.
     """
 
-    def __init__(self, algorithm: Algorithm, exchanged: Callable[[], Iterable[Tensor]]) -> None:
+    def __init__(self, algorithm: Adaptable, exchanged: Callable[[], Iterable[Tensor]]) -> None:
         self._algorithm = algorithm
         self._exchanged = exchanged
         self._reported: set[str] = set()
@@ -33,7 +33,10 @@ class UnaveragedCheck:
         held = {id(p): p for p in self._exchanged()}
         ids = {id(p) for p in model.parameters()}
         copied = {p.shape for p in held.values() if id(p) not in ids}  # by an optimizer of copies (Apex's O2)
-        known = held.keys() | ddp.ignored(model)
+        known = held.keys() | ddp.ignored(model) | rank_local.of_horovod(model)
+        replica = self._algorithm.replica
+        if replica.size > 1 and replica.counterparts.size == 1:  # its ranks average the others' gradients
+            known |= ids - rank_local.unclaimed(model)
         unheld = {
             name: p
             for name, p in model.named_parameters()
@@ -45,14 +48,15 @@ class UnaveragedCheck:
         if own:
             log.warning(
                 "no DecentralizedOptimizer holds %s: each rank keeps its own, which are not averaged. "
-                "If all ranks should share them, wrap their optimizer too, or freeze them",
+                "If all ranks should share them, wrap their optimizer too, or freeze them. Otherwise pass them as "
+                "own_parameters",
                 listed(own),
             )
         if shared:
             log.warning(
                 "no DecentralizedOptimizer holds %s: learners do not exchange these parameters, so they can drift "
                 "apart. But the ranks of one learner may share them, and averaged() gives their mean. To let each rank "
-                "keep its own, leave them out of the model that you pass",
+                "keep its own, pass them as own_parameters",
                 listed(shared),
             )
         self._find_late_optimizers()
@@ -63,7 +67,7 @@ class UnaveragedCheck:
         if late and self._algorithm.learners.rank == 0:
             log.warning(
                 "DecentralizedOptimizer() gave all ranks rank 0's %s, because no optimizer held these parameters yet. "
-                "To keep each rank's own values, create their optimizer before you wrap the other one",
+                "To keep each rank's own values, pass them as own_parameters",
                 listed([name for name, p in model.named_parameters() if id(p) in late]),
             )
 
@@ -82,7 +86,7 @@ class UnaveragedCheck:
         if names and learners.rank == 0:
             self._reported.update(names)
             log.warning(
-                "averaged() does not average %s, which differ between learners: each rank keeps its own. If their mean "
+                "averaged() does not average %s, which differ between ranks: each rank keeps its own. If their mean "
                 "is meaningful, pass them to averaged()",
                 listed(names),
             )

@@ -250,6 +250,8 @@ class StateSync:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
         if first.saved_by and isinstance(algorithm, DPSGD):
             algorithm.choose_shares(first.even_shares)
+        if algorithm.replica.counterparts.size == 1 and all(peer.saved_by == first.name for peer in everyone):
+            algorithm.load_own_state(self._own_state)  # the ranks of a single learner all have rank 0's state
         return has_kept
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -13,7 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from horovod_dpsgd.algorithms import rank_local
 from horovod_dpsgd.algorithms.adaptable import Adaptable
+from horovod_dpsgd.algorithms.base import broadcast_parameters
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.learner_gradients import Phase
@@ -38,6 +40,7 @@ from horovod_dpsgd.script.step.uneven_inputs import UnevenInputs
 from horovod_dpsgd.system import interrupts, processes
 
 open_in: defaultdict[Group, list[Participant]] = defaultdict(list)  # by job, in the same order on all learners
+_steps_in = Counter[Group]()  # that all participants have begun, closed ones too
 
 
 class StepHooks(Protocol):
@@ -154,6 +157,8 @@ class Participant:
             Whether this learner has kept its weights. If not, its gradients belong to the old ones.
         """
         self.replica.refresh()
+        for buffers in self.usage.buffer_broadcasts:
+            buffers.before_step()
         self.replica.begin_step()
         has_changed = self.timing.observe()  # before the weights may be replaced
         keeps_weights = self.sync_parameters()
@@ -186,6 +191,7 @@ class Participant:
         with torch.inference_mode(False):
             kept_by_parameters = self.take_new_parameters()  # a loaded state may concern them, too
             self._early_evaluation.compare(self.algorithm.learners)
+            self._broadcast_horovods()
             kept_by_state = self.state_sync.reach()
             self.state_sync.saved_weights.begin()
             if self.algorithm.masters.of:  # a loaded state may have replaced the copies
@@ -196,6 +202,12 @@ class Participant:
         for other in self.of_model():
             other.state_sync.weights_may_differ = True
         return kept_by_state and kept_by_parameters
+
+    def _broadcast_horovods(self) -> None:
+        """Broadcast what has turned out to be Horovod's. `reach` would drop gradients that Horovod still needs."""
+        were_kept = rank_local.note_horovods(self.algorithm.model)
+        if were_kept:
+            broadcast_parameters(were_kept, self.algorithm.learners)
 
     def broadcast_optimizer_state(self, root: int) -> None:
         """Give all ranks the optimizer state of `root`, after any checkpoint that rank 0 has loaded. Collective."""
@@ -373,6 +385,7 @@ class Participant:
     def begin_step(self) -> None:
         """Announce this step to learners without batches, and publish the weights if that is still to be done."""
         self.is_stepping = True
+        _steps_in[self.job] += 1
         if isinstance(self.algorithm, DPSGD):
             self.algorithm.learners.whereabouts.steps += 1
         answer_peers(self.job, is_waiting=False)
@@ -410,6 +423,7 @@ class Participant:
         except AloneInStep:  # the partners will not come to this step
             cast(DPSGD, algorithm).postpone_average(has_gradients)
             algorithm.learners.whereabouts.steps -= 1
+            _steps_in[self.job] -= 1
         if isinstance(algorithm, Decentralized):
             return algorithm.has_updated
         return has_gradients
@@ -513,7 +527,7 @@ def _inspect_script(job: Group) -> Script:
     spare_steps = sum(not each.is_awaited() for each in participants)
     latest_skip = max(filter(None, skips), default=None)
     latest_left_out = max(filter(None, left_out), default=None)
-    return Script(collectives, spare_steps, latest_skip, latest_left_out)
+    return Script(collectives, spare_steps, latest_skip, latest_left_out, _steps_in[job])
 
 
 def _exchanged(job: Group) -> list[Tensor]:
