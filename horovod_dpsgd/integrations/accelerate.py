@@ -15,7 +15,7 @@ import copy
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sized
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,17 +26,22 @@ from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
 from accelerate.utils import DistributedType
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import SequentialSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.integrations import process_group, warn_if_older
+from horovod_dpsgd.integrations import process_group, unprepared, warn_if_older
 from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
+from horovod_dpsgd.integrations.prepared_model import without_wrapper
 from horovod_dpsgd.integrations.prepared_optimizer import PreparedOptimizer
 from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.integrations.saves import Saves
+from horovod_dpsgd.integrations.shared_models import SharedModels
+from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.script.mean import Weights
@@ -51,15 +56,15 @@ DIVIDE_THE_MODEL = (DistributedType.DEEPSPEED, DistributedType.FSDP, Distributed
 
 
 class DecentralizedAccelerator(Accelerator):
-    """An `Accelerator` that prepares optimizers for DPSGD, and does not wrap models in DistributedDataParallel.
+    """An `Accelerator` that prepares optimizers for DPSGD, and averages gradients only within a learner.
 
-    `save_state`, `save_model` and `get_state_dict` give the mean of the learners' weights. Like `averaged`, they are
-    collective: every rank must call them.
+    `save_state`, `save_model` and `get_state_dict` give the mean of the learners' weights if every rank calls them. In
+    a fixed group the main process may also call them alone, and then gets its own learner's weights.
 
     Args:
         *args: The positional arguments of `Accelerator`.
-        **kwargs: The keyword arguments of `Accelerator`, and those of `DecentralizedOptimizer` except `optimizer` and
-            `model`.
+        **kwargs: The keyword arguments of `Accelerator`, and those of `DecentralizedOptimizer` except `optimizer`,
+            `model` and `own_parameters`.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -78,9 +83,13 @@ class DecentralizedAccelerator(Accelerator):
         """
         if self.distributed_type in DIVIDE_THE_MODEL:
             raise ValueError(f"{self.distributed_type.value} divides the model; in DPSGD each learner has a whole one")
+        if options.get("own_parameters") is not None:
+            raise ValueError("accelerate takes no own_parameters: keep a rank's own parameters out of prepared models")
         warn_if_older(accelerate, "1.10")
         self.options = options
         self.mean = Mean()
+        self._shared = SharedModels(options, self.mean)
+        self._saves = Saves(self.mean, "accelerator" if trainer_accumulates is None else "trainer.accelerator")
         self.max_norm_factor = 1.0
         self._is_elastic = processes.is_elastic()
         self._trainer_accumulates = trainer_accumulates
@@ -113,20 +122,18 @@ class DecentralizedAccelerator(Accelerator):
         return self.mean.on(*others)
 
     def no_sync(self, model: nn.Module) -> AbstractContextManager[None]:
-        """As in `Accelerator`: inside the block the ranks of a learner do not average their gradients.
+        """As in `Accelerator`: inside the block the ranks of a learner do not average the gradients of `model`."""
+        return self._shared.no_sync(model)
 
-        Args:
-            model: Ignored, since it applies to all prepared models.
-        """
-        return self.mean.no_sync()
+    def trigger_sync_in_backward(self, model: nn.Module) -> AbstractContextManager[None]:
+        """As in `Accelerator`: a backward pass through `model` inside the block averages the gradients."""
+        return self._shared.sync()
 
     def backward(self, loss: torch.Tensor, **kwargs: Any) -> None:
         """As in `Accelerator`, with `loss` and `**kwargs`. Then a learner's first rank broadcasts its buffers."""
-        with ExitStack() as broadcasts:
-            for optimizer in self.mean.optimizers:
-                for buffers in optimizer.participant.usage.buffer_broadcasts:
-                    broadcasts.enter_context(buffers.after_backward())
+        with self._shared.backward_pass(loss, is_plain=kwargs.keys() <= {"retain_graph"}):
             super().backward(loss, **kwargs)
+        unprepared.check_backward(self)
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         """As in `Accelerator`. Trainer adapts the limit to the tokens of each step, by `max_norm_factor`."""
@@ -172,20 +179,39 @@ class DecentralizedAccelerator(Accelerator):
     def prepare_model(
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> nn.Module:
-        """As in `Accelerator`, but without DistributedDataParallel."""
-        return super().prepare_model(model, device_placement, evaluation_mode=True)  # which leaves out only that
+        """As in `Accelerator`, with DistributedDataParallel over the ranks of a learner. Collective."""
+        module = without_wrapper(model)
+        placed = super().prepare_model(module, device_placement, evaluation_mode=True)  # which leaves out only DDP
+        has_own_ddp = any(isinstance(each, DistributedDataParallel) for each in module.modules())
+        if evaluation_mode or has_own_ddp:
+            return placed if model is module else model
+        prepared = self._shared.add(module, placed, self.ddp_handler)
+        if self._shared.is_one_learner:
+            unprepared.forget(module)
+        else:
+            unprepared.watch(self, module)
+        return prepared
+
+    def unwrap_model(self, model: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
+        """As in `Accelerator`."""
+        return super().unwrap_model(without_wrapper(model, keeps_compiled=True), *args, **kwargs)
 
     def prepare_optimizer(
         self, optimizer: torch.optim.Optimizer, device_placement: bool | None = None
     ) -> AcceleratedOptimizer:
-        """Wrap the optimizer in DecentralizedOptimizer. Raises ValueError if its model was not prepared."""
+        """Wrap the optimizer in DecentralizedOptimizer. With several learners, raises ValueError without its model."""
         if isinstance(optimizer, AcceleratedOptimizer):
             return super().prepare_optimizer(optimizer, device_placement=False)
         models = self._models_of(optimizer)
+        if not models and self._shared.is_one_learner:  # no learner needs its weights
+            return super().prepare_optimizer(optimizer, device_placement)
+        if not models:
+            raise ValueError("prepare the model together with its optimizer, or before it")
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         check_arguments(optimizer, model)
         optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
         wrapped = DecentralizedOptimizer(optimizer, model, **self.options)
+        wrapped.participant.usage.averaged_by = self._saves.averaged_by
         wrapped.participant.checks.partners.rates_may_differ = self.scaler is not None  # overflows differ
         if self.ddp_handler is None or self.ddp_handler.broadcast_buffers is not False:
             for each in models:
@@ -196,21 +222,27 @@ class DecentralizedAccelerator(Accelerator):
             wrapped._run.before_training.append(partial(register_checkpointed, self, wrapped, with_models))
         wrapped.register_state(*filter(None, [self.scaler]))
         self.mean.optimizers.append(wrapped)
+        self._saves.connect(wrapped)
         prepared = super().prepare_optimizer(wrapped, device_placement=False)
         prepared.__class__ = PreparedOptimizer
         return prepared
 
     def _models_of(self, optimizer: torch.optim.Optimizer) -> list[nn.Module]:
         held = {id(p) for group in optimizer.param_groups for p in group["params"]}
-        models = [model for model in self._models if any(id(p) in held for p in model.parameters())]
-        if not models:
-            raise ValueError("prepare the model together with its optimizer, or before it")
-        return models
+        return [model for model in self._models if any(id(p) in held for p in model.parameters())]
 
     def free_memory(self, *objects: Any) -> Any:
         """As in `Accelerator`. From now on the models hold the mean of the learners. Collective."""
-        self.mean.keep()
+        self._end_dpsgd()
         return super().free_memory(*objects)
+
+    def _end_dpsgd(self) -> None:
+        """Leave the mean in the models of the prepared optimizers, and stop averaging. Collective."""
+        for module in self._shared.release():  # its ranks would train alone from now on
+            unprepared.watch(self, module)
+        for optimizer in self.mean.optimizers:  # their training has ended, so one rank may go on alone
+            unprepared.forget(*optimizer.algorithm.model.modules())
+        self.mean.keep()
 
     # Tracking. In an elastic job a process may become the main one at any time, and starts its trackers then
 
@@ -240,18 +272,33 @@ class DecentralizedAccelerator(Accelerator):
     # Saving
 
     def get_state_dict(self, model: nn.Module, unwrap: bool = True) -> dict[str, Any]:
-        """Return a copy of the mean of the learners. Collective."""
-        with self.mean.on():
+        """Return a copy of the mean of the learners, if every rank calls it."""
+        with self._saves.weights("get_state_dict()"):
             return copy.deepcopy(super().get_state_dict(model, unwrap))
 
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
+        """Save the mean of the learners, if every rank calls it."""
+        with self._saves.weights("save_model()"):
+            super().save_model(*args, **kwargs)
+
     def save_state(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
-        """Save the mean, and the state that each learner needs to resume exactly. Collective."""
+        """Save the mean, and the state that each learner needs to resume exactly, if every rank calls it."""
         save = super().save_state
         if self._is_elastic:
             return save_state_atomically(self, output_dir, lambda folder: save(folder, *args, **kwargs))
-        with self.mean.off(), self.mean.saving(self.mean.has_local_checkpoints):
+        if self._saves.needs_mean("save_state()"):
+            with self.mean.off(), self.mean.saving(self.mean.has_local_checkpoints):
+                folder = save(output_dir, *args, **kwargs)
+                self.save_own(folder)
+            return folder
+        with self._saves.without_mean("save_state()"):
             folder = save(output_dir, *args, **kwargs)
-            self.save_own(folder)
+            if self._shared.is_one_learner and any(map(ddp.ignored, self._models)):  # so its ranks differ
+                self._write_own(folder)
+            elif self.is_main_process:  # the others must not resume from an earlier checkpoint in this folder
+                for path in Path(folder).glob("learner_*.pt"):
+                    if path.stem.removeprefix("learner_").isdigit():
+                        path.unlink()
         return folder
 
     def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
@@ -277,10 +324,16 @@ class DecentralizedAccelerator(Accelerator):
 
         An elastic job has these only in local checkpoints (see `save_locally`).
         """
+        self._write_own(folder)
+        self.wait_for_everyone()  # here without a time limit; in the next step the stall timeout would end the job
+
+    def _write_own(self, folder: str | Path) -> None:
         if self.process_index > 0 and not self._is_elastic:
             Path(folder).mkdir(parents=True, exist_ok=True)  # learner 0 may not have created it yet
-            write_state(self._own_file(folder), [optimizer.state_dict() for optimizer in self._optimizers])
-        self.wait_for_everyone()  # here without a time limit; in the next step the stall timeout would end the job
+            write_state(self._own_file(folder), [optimizer.state_dict() for optimizer in self._decentralized()])
+
+    def _decentralized(self) -> list[PreparedOptimizer]:
+        return [optimizer for optimizer in self._optimizers if isinstance(optimizer, PreparedOptimizer)]
 
     def load_own(self, folder: str | Path) -> None:
         """Load the result of `save_own`, after the checkpoint is loaded."""
@@ -288,7 +341,7 @@ class DecentralizedAccelerator(Accelerator):
             for optimizer in self.mean.optimizers:
                 load_locally(optimizer, Path(folder))
         elif self.process_index > 0 and self._own_file(folder).exists():
-            load_own(self._optimizers, torch.load(self._own_file(folder), map_location="cpu", weights_only=True))
+            load_own(self._decentralized(), torch.load(self._own_file(folder), map_location="cpu", weights_only=True))
 
     def _own_file(self, folder: str | Path) -> Path:
         return Path(folder) / f"learner_{self.process_index}.pt"

@@ -151,6 +151,7 @@ class DecentralizedStrategy(DDPStrategy):
             wrapped = DecentralizedOptimizer(plain, self.lightning_module, **self.options)
             if getattr(self.precision_plugin, "scaler", None) is None:
                 scaler.ask_for_every_step(wrapped, False)  # or Lightning refuses to clip, even without scaling
+            wrapped.participant.usage.averaged_by = "trainer.strategy"
             if not self.mean.optimizers:
                 wrapped.participant.usage.share_buffers(self.lightning_module)
             self.mean.optimizers.append(wrapped)

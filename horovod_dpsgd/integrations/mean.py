@@ -89,6 +89,10 @@ class Mean:
                 self.is_pinned = was_pinned
 
     @property
+    def is_on(self) -> bool:
+        return self._contexts is not None
+
+    @property
     def has_local_checkpoints(self) -> bool:
         return any(optimizer._run.local_checkpoints for optimizer in self.optimizers)
 
@@ -104,11 +108,17 @@ class Mean:
 
     @contextmanager
     def _left_out(self) -> Iterator[None]:
-        """Inside the block neither `on` nor `off` has any effect."""
-        before = self._contexts, self.is_pinned
+        for optimizer in self.optimizers:
+            optimizer.algorithm.take_averages()
+        with self.unchanged():
+            yield
+
+    @contextmanager
+    def unchanged(self) -> Iterator[None]:
+        """Inside the block neither `on` nor `off` has any effect. Not collective."""
+        before = self._contexts, self.is_pinned, self.is_left_out
         with ExitStack() as stack:
             for optimizer in self.optimizers:
-                optimizer.algorithm.take_averages()
                 stack.enter_context(optimizer.participant.usage.averaging())  # or it would warn of own weights
             self._contexts = stack
             self.is_pinned = True
@@ -116,8 +126,7 @@ class Mean:
             try:
                 yield
             finally:
-                self._contexts, self.is_pinned = before
-                self.is_left_out = False
+                self._contexts, self.is_pinned, self.is_left_out = before
 
     @contextmanager
     def off(self) -> Iterator[None]:

@@ -23,6 +23,10 @@ class PreparedOptimizer(AcceleratedOptimizer):
         """The number of optimizer steps that the job has taken, including those before a loaded checkpoint."""
         return int(self.optimizer.steps_taken)
 
+    def join(self) -> None:
+        """With uneven inputs, call it after the last batch of each epoch, as `DecentralizedOptimizer.join`."""
+        self.optimizer.join()
+
     def epochs(self, count: int, loader: Any, steps: int | None = None) -> Iterator[tuple[int, Iterator[Any]]]:
         """Yield `(epoch, batches)` for the epochs that are left, as `DecentralizedOptimizer.epochs` does.
 

@@ -79,7 +79,7 @@ def _at_least_one(num_items: Any) -> Any:
 
 
 class _Decentralized(Trainer):
-    """A mixin that overrides a trainer's methods. Those that evaluate or save are collective."""
+    """A mixin that overrides a trainer's methods. Those that evaluate are collective."""
 
     dpsgd_options: ClassVar[Mapping[str, Any]]
     _is_local_save_due = False  # by a signal, in an elastic job
@@ -138,7 +138,8 @@ class _Decentralized(Trainer):
             self.remove_callback(_MeanAtTheEnd)
             self.accelerator.mean.turn_off()
         self.optimizer = self.accelerator.mean.optimizers[0].optimizer  # unwrapped, so that `train` can be called again
-        self.accelerator.mean.keep()
+        self.model_wrapped = cast("torch.nn.Module", self.model)  # likewise
+        self.accelerator._end_dpsgd()
         return output
 
     def _load_best_model(self) -> None:
@@ -154,7 +155,7 @@ class _Decentralized(Trainer):
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        with self.accelerator.averaged():
+        with self.accelerator._saves.weights("save_model()"):
             super().save_model(*args, **kwargs)
 
     # To resume exactly: learner 0's state is in Trainer's checkpoint, those of the others are saved next to it

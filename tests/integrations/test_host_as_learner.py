@@ -24,3 +24,8 @@ def test_a_host_trains_like_the_unchanged_script(mpirun, torchrun, tmp_path, kin
     done = launch(2 * hosts, find_program("host_as_learner.py"), kind, hosts, cwd=tmp_path)
     assert done.stdout.count("all agree") == 2 * hosts
     assert done.stderr.count("gave all ranks rank 0's late.weight,") == ((kind, hosts) == ("horovod", 1))
+    assert "of_horovod" not in done.stderr
+    assert done.stderr.count("only some ranks call save_state()") == ((kind, hosts) == ("trainer", 2))
+    if hosts == 1 and kind != "horovod":  # where some checks make each rank a learner
+        assert "differ from the others" not in done.stderr
+        assert "drift apart" not in done.stderr

@@ -5,9 +5,11 @@ The example runs first, in the same process, because importing the framework tak
 
 from __future__ import annotations
 
+import io
 import sys
 from itertools import chain, islice
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -18,6 +20,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+from horovod_dpsgd.script.warnings import log
 from tests.support import problems
 from tests.support.forms import run_example
 
@@ -46,7 +49,7 @@ class Script:
         self.optimizer, self.net, self.loader, self.scheduler = self.accelerator.prepare(
             optimizer, net, DataLoader(self.data, batch_size=4, shuffle=True), scheduler
         )
-        assert self.net is net
+        assert self.net.module is net
 
     def loss(self, inputs: torch.Tensor, targets: torch.Tensor) -> torch.Tensor:
         return nn.functional.mse_loss(self.net(inputs).squeeze(1), targets)
@@ -151,6 +154,12 @@ for accelerator in (again.accelerator, script.accelerator):  # while it trains, 
     with accelerator.averaged(shadow):
         assert shadow[0] == 0.5
     assert shadow[0] == learners.rank
+
+hasty = Script()
+hasty.train(0)
+with mock.patch.object(log, "warning") as warning:
+    torch.save(hasty.net.state_dict(), io.BytesIO())
+assert [call.args[-1] for call in warning.call_args_list] == ["accelerator"] * (learners.rank == 0)
 
 scaled = DecentralizedAccelerator()
 scaled.scaler = torch.amp.GradScaler("cpu")  # as mixed_precision="fp16" has one on GPUs

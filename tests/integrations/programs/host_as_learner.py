@@ -15,6 +15,7 @@ from itertools import product
 from pathlib import Path
 from unittest import mock
 
+import pytest
 import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -104,6 +105,37 @@ def ddp(options, folder, resumes, accumulates=True, **arguments):
         local.step()
     check_learner_agrees(shared)
     return final_state(model, optimizer, options)
+
+
+def check_a_pass_of_one_rank_inside_no_sync():
+    """A collective call follows it, so a broadcast of buffers in that pass would wait forever."""
+    model = DistributedDataParallel(Centered())
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, **OPTIONS)
+    for step in range(3):
+        if step % 2 == RANK:
+            with model.no_sync():
+                model(batches(step)[1]).backward()
+        distributed.barrier()
+        optimizer.zero_grad()
+        model(batches(step)[0]).backward()
+        optimizer.step()
+    check_learner_agrees(model)
+    with pytest.raises(ValueError, match="which DistributedDataParallel averages"):
+        dpsgd.DecentralizedOptimizer(adamw(model), model, own_parameters=model.module.layers[0].parameters())
+    optimizer.close()
+
+
+def check_buffers_that_change_between_steps():
+    """DDP broadcasts them before the next pass, also inside `no_sync()`."""
+    model = DistributedDataParallel(Centered())
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, **OPTIONS)
+    model(batches(0)[0]).backward()
+    optimizer.step()
+    model.module.center.fill_(RANK)
+    with model.no_sync():
+        model(torch.zeros(1, 8))
+    assert not model.module.center.any()
+    optimizer.close()
 
 
 def horovod(options, folder, resumes, passes=4, clips=True):
@@ -260,6 +292,42 @@ def check_tables_whose_optimizer_is_created_after_wrapping_or_never():
     model.codebook.weight.data += RANK
     with optimizer.averaged():
         assert [name for name, part in model.items() if distinct(part.weight) > 1] == ["late", "by_hand"]
+    optimizer.close()
+
+
+def check_a_table_of_horovods_own_optimizer():
+    """All ranks share it, whichever optimizer the script wraps first."""
+    for is_first in (True, False):
+        torch.manual_seed(RANK)
+        model = nn.ModuleDict(dict(dense=nn.Linear(8, 8), of_horovod=nn.Embedding(4, 8)))
+        plain = adamw(model.of_horovod)
+        table = hvd.DistributedOptimizer(plain) if is_first else None
+        optimizer = dpsgd.DecentralizedOptimizer(adamw(model.dense), model, **OPTIONS)
+        assert distinct(model.of_horovod.weight) == 2 - is_first
+        table = table or hvd.DistributedOptimizer(plain)
+        model.dense(batches(0) + model.of_horovod.weight).square().sum().backward()
+        optimizer.step()
+        table.step()
+        check_learner_agrees(model)
+        optimizer.close()
+
+
+def check_own_parameters_replace_the_guess():
+    """The guess would take the first for a copy of the dense layer, and the second for each rank's own."""
+    torch.manual_seed(RANK)
+    model = nn.ModuleDict({name: nn.Linear(8, 8) for name in ("dense", "named", "common")})
+    _plain = adamw(model.common)
+    with pytest.raises(ValueError, match="must be parameters of the model"):
+        dpsgd.DecentralizedOptimizer(adamw(model.dense), model, own_parameters=["named.weight"])
+    own = model.named.parameters()
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model.dense), model, own_parameters=own, **OPTIONS)
+    assert (distinct(model.named.weight), distinct(model.common.weight)) == (2, 1)
+    sum(layer(batches(0)).square().sum() for layer in model.values()).backward()
+    optimizer.step()
+    model.common.weight.data += RANK
+    with optimizer.averaged():
+        assert [name for name, layer in model.items() if distinct(layer.weight) > 1] == ["named"]
+    assert distinct(model.named.weight.grad) == 2
     optimizer.close()
 
 
@@ -436,6 +504,9 @@ def trainer(options, folder, resumes, **arguments):
     class Checking(TrainerCallback):
         def on_step_end(self, *_, **__):
             check_learner_agrees(model)
+            assert made.model_wrapped.module is model
+            if HOSTS == 1 and RANK == 0:
+                made.save_model(folder / "latest")
 
     kind = decentralized(Trainer, **options) if options else Trainer
     model = Centered()
@@ -495,6 +566,11 @@ SCRIPTS = {
     "trainer": [trainer, partial(trainer, ddp_broadcast_buffers=False)],
     "lightning": [lightning],
 }
+if KIND in ("accelerate", "trainer"):
+    from tests.support import accelerate_scripts
+if (KIND, HOSTS) == ("accelerate", 1):
+    SCRIPTS[KIND] += [accelerate_scripts.denoising, accelerate_scripts.denoising_with_rounded_gradients]
+    SCRIPTS[KIND] += [partial(accelerate_scripts.adversaries, prepared=count) for count in range(3)]
 
 
 def outcome(script, options, folder, resumes=False):
@@ -525,6 +601,8 @@ if (KIND, HOSTS) == ("horovod", 1):
     check_a_backbone_that_rank_0_loads_or_all_reset()
     check_the_optimizers_of_an_earlier_stage_do_not_count()
     check_tables_whose_optimizer_is_created_after_wrapping_or_never()
+    check_a_table_of_horovods_own_optimizer()
+    check_own_parameters_replace_the_guess()
     check_tables_before_the_first_step()
     check_a_table_in_later_stages()
     check_a_trained_backbone_whose_optimizer_is_wrapped_second()
@@ -533,10 +611,18 @@ if (KIND, HOSTS) == ("horovod", 1):
     check_a_probe_that_only_rank_0_has()
     check_a_load_after_both_optimizers_are_created()
     check_an_overflow_in_a_short_step()
+if (KIND, HOSTS) == ("ddp", 1):
+    check_a_pass_of_one_rank_inside_no_sync()
+    check_buffers_that_change_between_steps()
 if (KIND, HOSTS) == ("accelerate", 1):
     check_an_expanded_buffer_and_a_probe_after_a_plain_backward()
+    accelerate_scripts.check_a_single_learner_resumes_from_the_main_process(OPTIONS, Path("alone"))
+    accelerate_scripts.check_scripts_for_the_model_without_a_wrapper(OPTIONS)
+    accelerate_scripts.check_a_model_is_prepared_again_after_free_memory(OPTIONS)
 if (KIND, HOSTS) == ("trainer", 2):
     as_of_0_10_0(Path(f"converted-0/checkpoint-{SAVED}"))
     outcome(trainer, OPTIONS, Path("converted-0"), resumes=True)  # which checks in each step that the ranks agree
+    accelerate_scripts.check_all_learners_resume_from_the_main_process(OPTIONS, Path("alone"))
+    accelerate_scripts.check_gradients_that_nobody_averages_are_refused(OPTIONS)
 dpsgd.init().barrier()
 print("all agree")

@@ -1,0 +1,220 @@
+"""Give accelerate's prepared models what DistributedDataParallel (DDP) gives them, over the ranks of one learner.
+
+A model starts from rank 0's weights. Its gradients are averaged and its buffers broadcast in every backward pass,
+whichever optimizer holds it. DDP's buckets do that during `accelerator.backward`. Passes that they cannot take, such as
+those with unused parameters, are averaged when they end.
+"""
+
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, replace
+from functools import cached_property, partial
+from typing import Any
+
+from torch import Tensor, nn
+
+from horovod_dpsgd.algorithms.base import broadcast_parameters
+from horovod_dpsgd.algorithms.buffers import BufferBroadcast, shared_buffers
+from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
+from horovod_dpsgd.algorithms.multi_rank import gradients_of_learner
+from horovod_dpsgd.integrations import prepared_model
+from horovod_dpsgd.integrations.mean import Mean
+from horovod_dpsgd.job import subgroups
+from horovod_dpsgd.job.connecting import connect_any
+from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
+from horovod_dpsgd.pytorch import ddp, devices
+from horovod_dpsgd.pytorch.buckets import Buckets, nodes_of
+from horovod_dpsgd.pytorch.tensors import is_wrapper, is_writable
+from horovod_dpsgd.script import choice
+from horovod_dpsgd.script.state.state_sync import start_from_mean
+from horovod_dpsgd.script.step.participant import of_model
+from horovod_dpsgd.system import processes
+
+BACKWARD = "backward()"  # in stall messages
+BUCKET_OPTIONS = ("bucket_cap_mb", "gradient_as_bucket_view")  # of DistributedDataParallelKwargs
+
+
+@dataclass
+class _Shared:
+    """A module whose gradients the ranks of a learner average.
+
+    Attributes:
+        owner: Returns None once the script has dropped its accelerator and the prepared models.
+    """
+
+    module: nn.Module
+    gradients: LearnerGradients
+    buckets: Buckets | None
+    buffers: BufferBroadcast | None
+    owner: "weakref.ref[SharedModels]"
+
+    def after_pass(self) -> None:
+        if self.buffers:
+            self.buffers.after_pass()
+
+
+_shared: dict[nn.Module, _Shared] = {}  # in the same order on all ranks, which may drop an accelerator at other times
+
+
+class SharedModels:
+    """The trainable models that one accelerator has prepared.
+
+    Args:
+        options: The arguments of its `DecentralizedOptimizer`s.
+        mean: Has these optimizers.
+    """
+
+    def __init__(self, options: Mapping[str, Any], mean: Mean) -> None:
+        self._options = options
+        self._mean = mean
+        self._is_ssgd = False
+
+    @cached_property
+    def _job(self) -> Learners:
+        return replace(connect_any(), stall_timeout=self._options.get("stall_timeout", STALL_TIMEOUT))
+
+    @property
+    def is_one_learner(self) -> bool:
+        """Whether all ranks of the job average their gradients in each backward pass."""
+        if processes.is_elastic() or (self._is_ssgd and self._job.size > 1):
+            return False
+        return len(subgroups.members(self._job.node_of, self._options.get("ranks_per_learner"))) == 1
+
+    def add(self, module: nn.Module, placed: nn.Module, handler: Any) -> nn.Module:
+        """Return the prepared model. Collective, unless it is frozen or the job is elastic.
+
+        Args:
+            module: The script's model.
+            placed: What accelerate has made of it, without DDP.
+            handler: The script's `DistributedDataParallelKwargs`, or None.
+        """
+        job = self._job
+        trainable = [p for p in module.parameters() if p.requires_grad]
+        if job.size == 1 or processes.is_elastic() or not trainable:  # accelerate does not wrap these either
+            return placed
+        if module not in _shared or _shared[module].owner() is not self:
+            with job.inside("prepare()"):
+                self._share(module, trainable[0], handler)
+        register_comm_hook = partial(self._register_comm_hook, _shared.get(module))
+        parts = prepared_model.Parts(placed, module, partial(self.no_sync, module), register_comm_hook)
+        if handler is not None:
+            handler.register_comm_hook(parts)
+        return prepared_model.wrap(parts)
+
+    def _share(self, module: nn.Module, parameter: Tensor, handler: Any) -> None:
+        job = self._job
+        _remove_dropped(job, module)
+        self._is_ssgd = choice.wants_ssgd(job)  # its optimizer averages the gradients
+        members = choice.choose_members(job, self._options.get("ranks_per_learner"))
+        _broadcast(module, job)
+        if self._is_ssgd or len(members) == job.size:
+            return
+        gradients = gradients_of_learner(job, members, parameter.device)
+        shared = _Shared(module, gradients, None, None, weakref.ref(self))
+        settings = handler.to_kwargs() if handler is not None else {}
+        if gradients.process_group is not None:
+            options = {name: settings[name] for name in BUCKET_OPTIONS if name in settings}
+            shared.buckets = Buckets(module, gradients.process_group, options)
+        with_statistics = len(members) == 1  # several learners average theirs
+        if settings.get("broadcast_buffers") is not False and shared_buffers(module, with_statistics):
+            shared.buffers = BufferBroadcast(module, gradients, None, with_statistics)
+        gradients.add_module(module, shared.after_pass)
+        _shared[module] = shared
+
+    def _register_comm_hook(self, shared: _Shared | None, state: object, hook: object) -> None:
+        """A hook communicates in the default process group, so several learners leave it out."""
+        if shared and shared.buckets and self.is_one_learner:
+            shared.buckets.communication_hook = state, hook
+
+    def _own(self) -> list[_Shared]:
+        return [each for each in _shared.values() if each.owner() is self]
+
+    def release(self) -> list[nn.Module]:
+        """Stop averaging the models, and return them. All ranks must call it."""
+        modules = [each.module for each in self._own()]
+        for module in modules:
+            _remove(module)
+        return modules
+
+    def no_sync(self, model: object) -> AbstractContextManager[None]:
+        """Inside the block no gradients are averaged, except those of the other prepared models."""
+        own = self._own()
+        if not own:
+            return self._mean.no_sync()
+        paused = set(model.parameters()) if isinstance(model, nn.Module) and len(own) > 1 else set()
+        others = [each.module for each in own if paused.isdisjoint(each.module.parameters())]
+        if len(others) == len(own):  # it names none of them
+            others = []
+        return own[0].gradients.paused(p for module in others for p in module.parameters())
+
+    def sync(self) -> AbstractContextManager[None]:
+        """Inside the block an outer `no_sync` has no effect."""
+        own = self._own()
+        return own[0].gradients.resumed() if own else nullcontext()
+
+    @contextmanager
+    def backward_pass(self, loss: Tensor, is_plain: bool) -> Iterator[None]:
+        """The block runs the backward pass of `loss`. One rank alone may run one that reaches no prepared model.
+
+        Args:
+            is_plain: Whether the pass covers the whole graph, and makes no new one.
+        """
+        own = self._own()
+        usages = [optimizer.participant.usage for optimizer in self._mean.optimizers]
+        broadcasts = {buffers.module: buffers for usage in usages for buffers in usage.buffer_broadcasts}
+        broadcasts |= {each.module: each.buffers for each in own if each.buffers}
+        with ExitStack() as stack:
+            if own:
+                stack.enter_context(self._job.inside(BACKWARD))
+            for buffers in broadcasts.values():
+                stack.enter_context(buffers.after_backward())
+            chosen = _choose_buckets(own, loss) if is_plain and not devices.is_capturing() else []
+            for buckets in chosen:
+                buckets.arm(loss)
+            if chosen:
+                stack.enter_context(own[0].gradients.left_to_ddp(p for each in chosen for p in each.parameters))
+            yield
+
+
+def _choose_buckets(models: list[_Shared], loss: Tensor) -> list[Buckets]:
+    """Return the buckets that can take this pass on all ranks of the learner."""
+    due = {
+        index: each.buckets
+        for index, each in enumerate(models)
+        if each.buckets and each.gradients is models[0].gradients and each.gradients.averages(each.module)
+    }
+    nodes = nodes_of(loss) if due else set()
+    chosen = {index for index, buckets in due.items() if nodes and buckets.can_take(nodes)}
+    if not chosen:
+        return []
+    gradients = models[0].gradients
+    if gradients.synchronize(Phase.FORWARD).phase != Phase.FORWARD:  # another rank has begun its pass without them
+        return []
+    if len(models) > 1:
+        chosen = set.intersection(*gradients.ranks.gather(chosen, BACKWARD))
+    return [due[index] for index in sorted(chosen)]
+
+
+def _broadcast(module: nn.Module, job: Learners) -> None:
+    """Give all ranks the weights and buffers of rank 0, unless they have trained the module together. Collective."""
+    if of_model(module, job.group) or start_from_mean(module, job):
+        return
+    ignored = ddp.ignored(module)
+    named = [*module.named_parameters(), *module.named_buffers()]
+    plain = {name: t for name, t in named if not (nn.parameter.is_lazy(t) or t.is_meta or is_wrapper(t))}
+    broadcast_parameters({name: t for name, t in plain.items() if id(t) not in ignored and is_writable(t)}, job)
+
+
+def _remove_dropped(job: Learners, replaced: nn.Module) -> None:
+    """Remove `replaced`, and the modules whose accelerators all ranks have dropped. Collective."""
+    everyone = job.gather([each.owner() is None for each in _shared.values()])
+    for module, *dropped in zip(list(_shared), *everyone, strict=True):
+        if all(dropped) or module is replaced:
+            _remove(module)
+
+
+def _remove(module: nn.Module) -> None:
+    shared = _shared.pop(module)
+    shared.gradients.remove_module(module)
+    shared.buckets = None  # they hold a copy of the gradients, and the script may keep its prepared model

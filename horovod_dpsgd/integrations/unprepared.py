@@ -1,0 +1,99 @@
+"""Refuse a script that trains a prepared model without a prepared optimizer, since learners would never exchange it."""
+
+import functools
+from typing import Any, NoReturn
+from weakref import WeakKeyDictionary, WeakSet
+
+import torch
+from torch import Tensor, nn
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from horovod_dpsgd.algorithms.moving import fingerprint
+from horovod_dpsgd.pytorch import ddp, never_compiled
+from horovod_dpsgd.pytorch.optimizers import parameters_of
+from horovod_dpsgd.pytorch.state import is_called_by_dcp
+from horovod_dpsgd.script.state.frozen_weights import is_plain
+from horovod_dpsgd.script.step.participant import Participant, open_in
+from horovod_dpsgd.script.warnings import listed
+
+REMEDY = (
+    "so nothing would average them. Write `optimizer = accelerator.prepare(optimizer)`, and step the optimizer that it "
+    "returns. After free_memory(), prepare the model again too. Keep parameters that each rank should train for itself "
+    "out of the prepared models"
+)
+
+
+class _Watched:
+    """The prepared models of an accelerator."""
+
+    def __init__(self) -> None:
+        self.modules = WeakSet[nn.Module]()
+        self.sample: tuple[str, Tensor, int] | None = None  # a parameter with a gradient, and its fingerprint
+
+
+_watched = WeakKeyDictionary[Any, _Watched]()
+
+
+def watch(accelerator: Any, module: nn.Module) -> None:
+    """From now on, raise RuntimeError if a plain optimizer updates this module."""
+    _hook_all_optimizers()
+    watched = _watched.setdefault(accelerator, _Watched())
+    watched.modules.add(module)
+    watched.sample = None
+
+
+def forget(*modules: nn.Module) -> None:
+    """Undo `watch`."""
+    for watched in _watched.values():
+        watched.modules -= set(modules)
+        watched.sample = None
+
+
+@functools.cache
+def _hook_all_optimizers() -> None:
+    register_optimizer_step_pre_hook(never_compiled(_check_step))
+
+
+def _participants() -> list[Participant]:
+    return [participant for of_job in open_in.values() for participant in of_job]
+
+
+def _check_step(optimizer: torch.optim.Optimizer, *_arguments: Any) -> None:
+    participants = _participants()
+    modules = [module for each in _watched.values() for module in each.modules]
+    if not modules or any(each.is_stepping for each in participants):
+        return
+    # A script may step the optimizer inside a prepared one, or a second one of the same parameters in an inner loop
+    in_use = [each for each in participants if each.usage.steps or each.algorithm.optimizer is not optimizer]
+    exchanged = {id(p) for each in in_use for p in each.algorithm.held_parameters()}
+    stepped = {id(p) for p in parameters_of(optimizer) if p.requires_grad} - exchanged
+    names = []
+    for module in modules:
+        shared = stepped - ddp.ignored(module)
+        names += [name for name, p in module.named_parameters() if id(p) in shared]
+    if names and not is_called_by_dcp():
+        _refuse(f"this {type(optimizer).__name__} updates {listed(names)}, but was not prepared")
+
+
+def check_backward(accelerator: Any) -> None:
+    """After a backward pass of a script without any prepared optimizer: notice updates by hand."""
+    watched = _watched.get(accelerator)
+    if watched is None:
+        return
+    if _participants():
+        watched.sample = None
+    elif watched.sample is None:
+        for module in watched.modules:
+            ignored = ddp.ignored(module)
+            for name, p in module.named_parameters():
+                if p.grad is not None and id(p) not in ignored and is_plain(p):
+                    watched.sample = name, p, fingerprint(p)
+                    return
+    else:
+        name, weights, before = watched.sample
+        if fingerprint(weights) != before:
+            _refuse(f"the script updates weights such as {name} without a prepared optimizer")
+
+
+def _refuse(problem: str) -> NoReturn:
+    raise RuntimeError(f"{problem}, {REMEDY}")

@@ -1,0 +1,249 @@
+"""Scripts for accelerate, and checks of them, which `integrations/programs/host_as_learner.py` runs."""
+
+import copy
+import io
+import weakref
+from contextlib import nullcontext
+from unittest import mock
+
+import pytest
+import torch
+from accelerate import Accelerator
+from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+from torch.utils.checkpoint import checkpoint
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.algorithms import learner_gradients
+from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+from horovod_dpsgd.job import whereabouts
+from horovod_dpsgd.pytorch import buckets
+
+SAVED, STEPS = 3, 6
+whereabouts.TELL_AFTER = whereabouts.LISTEN_EVERY = 0.1  # how soon rank 0 learns that it saves alone
+
+
+def start(options, **arguments):
+    return (DecentralizedAccelerator if options else Accelerator)(cpu=True, **options, **arguments)
+
+
+def network():
+    return nn.Sequential(nn.Linear(4, 16, bias=False), nn.BatchNorm1d(16), nn.Tanh(), nn.Linear(16, 4))
+
+
+def adamw(module):
+    return torch.optim.AdamW(module.parameters(), 0.01, eps=1e-3)
+
+
+def batch(step):
+    return torch.randn(8, 4, generator=torch.Generator().manual_seed(100 * step + dpsgd.rank()))
+
+
+def flat(tensors):
+    return torch.cat([t.detach().flatten() for t in tensors])
+
+
+def distinct(tensors):
+    return len({tuple(each) for each in dpsgd.init().gather(flat(tensors).tolist())})
+
+
+class Denoising:
+    """Like the examples of diffusers: hooks save the model and its moving average, on the main process alone."""
+
+    def __init__(self, options, **arguments):
+        self.accelerator = start(options, **arguments)
+        self.accelerator.register_save_state_pre_hook(self.save)
+        self.accelerator.register_load_state_pre_hook(self.load)
+        module = network()
+        self.model, self.optimizer = self.accelerator.prepare(module, adamw(module))
+        self.average = [p.detach().clone() for p in self.model.module.parameters()]
+
+    def save(self, models, weights, folder):
+        if self.accelerator.is_main_process:
+            assert isinstance(models[0], type(self.accelerator.unwrap_model(self.model)))
+            torch.save([models[0].state_dict(), self.average], f"{folder}/denoiser.pt")
+            weights.pop()
+
+    def load(self, models, folder):
+        state, self.average = torch.load(f"{folder}/denoiser.pt")
+        models.pop().load_state_dict(state)
+
+    def train(self, steps):
+        for step in steps:
+            noise = batch(step)
+            self.accelerator.backward((self.model(noise + 1) - noise).square().mean())
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+            torch._foreach_lerp_(self.average, [p.detach() for p in self.model.parameters()], 0.5)
+
+
+def denoising(options, folder, resumes, **arguments):
+    script = Denoising(options, **arguments)
+    accelerator = script.accelerator
+    if resumes:
+        accelerator.load_state(folder)
+    else:
+        script.train(range(SAVED))
+        if accelerator.is_main_process:
+            accelerator.save_state(folder)
+            accelerator.save_model(script.model, folder / "model")
+    script.train(range(SAVED, STEPS))
+    output = script.model.eval()(torch.ones(1, 4))  # with BatchNorm's statistics
+    accelerator.free_memory()
+    return {"output": output.detach(), "average": flat(script.average)}
+
+
+def denoising_with_rounded_gradients(options, folder, resumes):
+    handler = DistributedDataParallelKwargs(comm_hook=DDPCommunicationHookType.FP16)
+    return denoising(options, folder, resumes, kwargs_handlers=[handler])
+
+
+def adversaries(options, _folder, _resumes, prepared):
+    """Only some optimizers are prepared. No optimizer holds the teacher, which each rank initializes differently."""
+    accelerator = start(options)
+    generator, critic, teacher = accelerator.prepare(network(), network(), nn.Linear(4, 4))
+    optimizers = [adamw(generator), adamw(critic)]
+    optimizers[:prepared] = map(accelerator.prepare, optimizers[:prepared])
+    for step in range(STEPS):
+        with torch.no_grad():
+            target = teacher(batch(step))
+        with accelerator.no_sync(critic):
+            accelerator.backward((critic(generator(batch(step))) - target).square().mean())
+        nn.utils.clip_grad_norm_(generator.parameters(), 0.1)
+        optimizers[0].step()
+        critic.zero_grad()
+        critic(batch(step)).square().mean().backward()
+        optimizers[1].step()
+        generator.zero_grad()
+    models = nn.ModuleList([generator.module, critic.module, teacher.module])
+    state = {name: p.detach() for name, p in models.named_parameters()}
+    with torch.no_grad():
+        state["output"] = critic.eval()(torch.ones(1, 4))
+    accelerator.free_memory()
+    return state
+
+
+def check_a_single_learner_resumes_from_the_main_process(options, folder):
+    """The folder has the files of an earlier save by all ranks."""
+    options = options | {"slow_momentum": True}
+    earlier = Denoising(options)
+    earlier.train(range(1))
+    earlier.accelerator.save_state(folder)
+    earlier.accelerator.save_own(folder)
+    earlier.accelerator.free_memory()
+    torch.testing.assert_close(denoising(options, folder, False), denoising(options, folder, True), rtol=0, atol=0)
+
+
+def check_scripts_for_the_model_without_a_wrapper(options):
+    accelerator = start(options)
+    module = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    model, optimizer = accelerator.prepare(module, adamw(module))
+    assert isinstance(model, DistributedDataParallel)
+    assert isinstance(model, nn.Sequential)
+    assert model.train().module is accelerator.unwrap_model(model) is module
+    model.temperature = 2
+    assert module.temperature == 2
+    assert model.state_dict().keys() == module.state_dict().keys()
+    model.load_state_dict({f"module.{name}": torch.ones_like(t) / 4 for name, t in model.state_dict().items()})
+    assert module[1].bias.unique() == 0.25
+    assert copy.deepcopy(model).module is not module
+    file = io.BytesIO()
+    torch.save(model, file)
+    assert type(torch.load(io.BytesIO(file.getvalue()), weights_only=False)) is nn.Sequential
+    assert type(type(model)(nn.Tanh())) is nn.Sequential
+
+    def penalized(rows):
+        return checkpoint(model, rows.requires_grad_(), use_reentrant=True) + sum(p.sum() for p in model.parameters())
+
+    # Plain DDP fails with all but the first. Each says whether DDP's buckets can take the pass
+    passes = [(model, True), (model[0], False), (model if dpsgd.rank() else model[1], False), (penalized, False)]
+    passes.append((lambda rows: model[1](model[0](rows)), True))
+    for step, (forward, suits_buckets) in enumerate(passes):
+        if dpsgd.rank() == 0:
+            model(batch(step))
+        accelerator.wait_for_everyone()
+        average = learner_gradients.average_gradients
+        with mock.patch.object(learner_gradients, "average_gradients", wraps=average) as after_pass:
+            accelerator.backward(forward(batch(step)).square().sum())
+        assert after_pass.called != (suits_buckets and buckets.IS_SUPPORTED)
+        assert distinct(p.grad for p in model.parameters() if p.grad is not None) == 1
+        optimizer.step()
+        optimizer.zero_grad()
+    with model.no_sync():
+        accelerator.backward(model(batch(0)).sum())
+        assert distinct([module[0].weight.grad]) == 2
+        with accelerator.trigger_sync_in_backward(model):
+            accelerator.backward(model(batch(1)).sum())
+    assert distinct([module[0].weight.grad]) == 1
+    optimizer.step()
+    if accelerator.is_main_process:
+        torch.save(model.state_dict(), io.BytesIO())  # without a warning
+    accelerator.free_memory()
+
+
+def check_a_model_is_prepared_again_after_free_memory(options):
+    accelerator = start(options)
+    model = accelerator.prepare(nn.Linear(4, 4))
+    optimizer = adamw(model)
+    accelerator.free_memory()
+    with pytest.raises(RuntimeError, match="prepare the model again"):
+        optimizer.step()
+    model = accelerator.prepare(model)
+    accelerator.backward(model(batch(0)).square().sum())
+    optimizer.step()
+    assert distinct(model.parameters()) == 1
+    accelerator.free_memory()
+    dropped = weakref.ref(model.module)
+    del model
+    assert dropped() is None
+
+
+def check_all_learners_resume_from_the_main_process(options, folder):
+    script = Denoising(options)
+    accelerator = script.accelerator
+    script.train(range(1))
+    accelerator.save_state(folder)  # which leaves a file for each rank
+    for step, is_saving in (1, accelerator.is_local_main_process), (2, accelerator.is_main_process):
+        script.train([step])
+        if is_saving:
+            accelerator.save_state(folder)
+    own = dpsgd.init().gather(flat(script.model.parameters()))
+    assert not torch.equal(own[0], own[-1])
+    if accelerator.is_main_process:
+        accelerator.save_state(folder)
+    mean = accelerator.get_state_dict(script.model)  # the others are here at once
+    assert distinct([mean["0.weight"]]) == 1
+    script.train([3])
+    accelerator.free_memory()
+
+    resumed = Denoising(options)
+    resumed.accelerator.load_state(folder)
+    assert torch.equal(flat(resumed.model.parameters()), own[0])
+    resumed.train(range(3, STEPS))
+    assert resumed.optimizer.steps_taken == STEPS
+    resumed.accelerator.save_state(folder)  # what the ranks have told before does not count here
+    assert (folder / "learner_3.pt").exists()
+    with resumed.accelerator.averaged(resumed.average):
+        assert distinct([*resumed.model.parameters(), *resumed.average]) == 1
+    resumed.accelerator.free_memory()
+
+
+def check_gradients_that_nobody_averages_are_refused(options):
+    for way in ("plain", "inside", "by hand", "ignored"):
+        accelerator = start(options)
+        module = nn.Linear(4, 4)
+        module._ddp_params_and_buffers_to_ignore = ["bias"]
+        model = accelerator.prepare(module)
+        assert distinct([model.module.weight]) == 1
+        optimizer = torch.optim.SGD([module.bias] if way == "ignored" else module.parameters(), 0.1)
+        if way == "inside":
+            accelerator.prepare(optimizer)
+        accelerator.backward(model(batch(0)).sum())
+        with nullcontext() if way == "ignored" else pytest.raises(RuntimeError, match=r"prepare\(optimizer\)"):
+            if way == "by hand":
+                module.weight.data -= module.weight.grad
+            else:
+                optimizer.step()
+            accelerator.backward(model(batch(1)).sum())
+        accelerator.free_memory()
