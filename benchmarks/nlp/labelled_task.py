@@ -135,7 +135,7 @@ def find_files(
     """Return the files of a record, or else those that the recipe finds in `data`, and how to read them."""
     rules = Rules.of(recipe.legacy)
     columns = (options.text_column, options.label_column)
-    is_limited = limits.UNLIMITED not in recipe.legacy
+    is_limited = recipe.data_version >= limits.SINCE_DATA_VERSION
     reader = labelled.Reader(columns, say, options.missing_labels, not rules.takes_anything, is_limited)
     files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader, rules)
     return files, reader

@@ -6,7 +6,7 @@ from typing import Any
 MAX_CHARACTERS = 5_000_000  # of a conversation, a prompt or a labelled text: more than a million tokens
 MAX_MESSAGES = 10_000  # of a conversation
 MAX_DEPTH = 200  # of arrays and objects in JSON
-UNLIMITED = "unlimited_records"  # in the `legacy` of a run that began before the first two were set
+SINCE_DATA_VERSION = 3  # the first two do not apply to runs of an earlier one
 TOO_DEEP = f"the JSON is nested more than {MAX_DEPTH} levels deep"
 STRING_OR_BRACKET = re.compile(r""""[^"\\]*(?:\\.[^"\\]*)*"?|[][{}]""")
 STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}

@@ -113,7 +113,7 @@ class TextClassifier(TextModel, RecordedClassifier):
         remark = say if speaks else _stay_silent
         columns = options.text_column, options.label_column
         uses_schemas = not labelled.are_numbers(self._classes)
-        is_limited = limits.UNLIMITED not in self.recipe.legacy
+        is_limited = self.recipe.data_version >= limits.SINCE_DATA_VERSION
         reader = labelled.Reader(columns, remark, options.missing_labels, uses_schemas, is_limited)
 
         def has_classes(test: Text, folder: Path) -> bool:

@@ -13,7 +13,6 @@ and test in place of train; without them the end of the text is held out. All fi
 where the Hugging Face hub's download or cache puts them.
 """
 
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -87,7 +86,7 @@ def find(
     tokenizing: ExistingTokenizer | None = None,
     record: DataRecord | None = None,
     rules: Rules = CURRENT,
-    legacy: Sequence[str] = (),
+    data_version: int = dialogues.WHOLE_ANSWERS,
 ) -> CorpusFiles:
     """Return the corpus of a task.
 
@@ -95,7 +94,7 @@ def find(
 
     Args:
         heldout: "valid" or "test".
-        columns, tokenizing, legacy: As in `dialogues.select`.
+        columns, tokenizing, data_version: As in `dialogues.select`.
         record: That of the run, whose files are then used.
         rules: Those of the run, if it has no record.
     """
@@ -109,8 +108,8 @@ def find(
     files = SplitFiles.recorded(record, data_dir) or _search(corpus, data_dir, heldout, rules)
     train = files.train
     kept = files.heldout
-    train = dialogues.select(train, columns, tokenizing, legacy)
-    kept = kept and dialogues.select(kept, columns, tokenizing, legacy)
+    train = dialogues.select(train, columns, tokenizing, data_version)
+    kept = kept and dialogues.select(kept, columns, tokenizing, data_version)
     for text in filter(None, (train, kept)) if may_fetch else ():
         for line in text.remarks:
             say(line)

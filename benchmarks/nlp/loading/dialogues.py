@@ -21,7 +21,7 @@ FORMAT = 2  # increase it when the same records give another text
 MISREAD = re.compile(r"""["'](history|context|tools|tool_calls|function\w*|\w+_kwargs)["']:|'prompt': .[<\[]""")
 CHATS = (("messages",), ("conversations",))
 PAIRS = (("instruction", "output"), ("prompt", "completion"), ("instruction", "response"))
-PARTIAL_ANSWERS = "untrained_answer_starts"  # in the recipe's `legacy`
+WHOLE_ANSWERS = 3  # the first `data_version` that trains what a template puts between its prompt and an answer
 ESSENTIAL = {"tool_calls", "the content of user messages"}  # without these, a model would learn to invent answers
 OPTIONAL = ("system", "input", "context", "history", "tools", "functions", "chat_template_kwargs")  # columns
 NAME_COLUMNS = (
@@ -38,12 +38,12 @@ def select(
     text: Text,
     named: tuple[str, ...] | None,
     tokenizing: ExistingTokenizer | SavedTokenizer | None,
-    legacy: Sequence[str] = (),
+    data_version: int = WHOLE_ANSWERS,
 ) -> Text:
     """Return the text in the named columns, or in the first known layout of the files. Text files need neither.
 
     Args:
-        legacy: As in the recipe.
+        data_version: As in the recipe.
     """
     answers_only = bool(tokenizing and tokenizing.marks_answers)
     if not (text.reader or named or answers_only):
@@ -60,7 +60,7 @@ def select(
     how = "by the tokenizer's chat template" if template else "as plain text, since the tokenizer has no chat template"
     remark = f"{text.paths[0]}: the records ({', '.join(columns)}) are rendered {how}"
     remarks = (*text.remarks, remark)
-    return Dialogues(text.paths, text.reader, remarks, columns, tokenizer, template, answers_only, legacy)
+    return Dialogues(text.paths, text.reader, remarks, columns, tokenizer, template, answers_only, data_version)
 
 
 def _first_row(text: Text, layouts: Sequence[tuple[str, ...]]) -> tuple[tuple[str, ...], object]:
@@ -82,7 +82,7 @@ class Dialogues(Text):
     tokenizer: Any = None  # of transformers; None if it is yet to be trained
     template: object = None
     answers_only: bool = False  # whether the loss covers only the answers
-    legacy: Sequence[str] = ()  # as in the recipe
+    data_version: int = WHOLE_ANSWERS  # as in the recipe
     unit = "records"
     size_unit = "record"  # to count characters, every record would have to be rendered
 
@@ -94,7 +94,7 @@ class Dialogues(Text):
     @property
     def _whole_answers(self) -> bool:
         """Whether the marked tokens are all those after the generation prompt's."""
-        return self.answers_only and PARTIAL_ANSWERS not in self.legacy
+        return self.answers_only and self.data_version >= WHOLE_ANSWERS
 
     def _measure(self) -> int:
         return sum(1 for _ in self.rows(self.columns))
@@ -130,7 +130,7 @@ class Dialogues(Text):
         """
         part = self._with_placeholder(prompt, others)
         ((start, end),) = part.answers
-        from_content = replace(self, legacy=(*self.legacy, PARTIAL_ANSWERS))
+        from_content = replace(self, data_version=WHOLE_ANSWERS - 1)
         ((content, _),) = from_content._with_placeholder(prompt, others).answers
         start = max(start, len(part.text[:content].rstrip(" ")))
         return part._replace(answers=((start, end),))
@@ -163,7 +163,7 @@ class Dialogues(Text):
         """Render the values in `columns`. The record's other columns are removed from `others` as they are used."""
         cells = [*values, *(others.get(name, "") for name in OPTIONAL)]
         excess = limits.too_long(sum(len(str(cell)) for cell in cells))
-        if excess and limits.UNLIMITED not in self.legacy:
+        if excess and self.data_version >= limits.SINCE_DATA_VERSION:
             raise ValueError(excess)
         if len(values) == 1:
             return self._chat(list(messages.read(values[0])), others)
@@ -199,7 +199,7 @@ class Dialogues(Text):
 
     def _chat(self, chat: list[messages.Message], others: dict[str, Any], last: int = 0) -> Part:
         """Render a conversation by the template. If `last` is given, only so many last messages are trained."""
-        if len(chat) > limits.MAX_MESSAGES and limits.UNLIMITED not in self.legacy:
+        if len(chat) > limits.MAX_MESSAGES and self.data_version >= limits.SINCE_DATA_VERSION:
             raise ValueError(f"it has {len(chat):,} messages, and the limit is {limits.MAX_MESSAGES:,}")
         if chat[0]["role"] != "system" and (system := _paragraphs(others.pop("system", None))):
             chat.insert(0, {"role": "system", "content": system})

@@ -64,6 +64,9 @@ def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, els
         default = str(earlier / CONFIG)
         overrides = not_inherited | overrides
     recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)
+    is_inherited = recipe.init_from and not args.recipe and "data_version" not in overrides
+    if is_inherited and recipe.data_version == 2:  # 3 has the same tokens, and corrects the masks of chats
+        recipe.data_version = 3
     if recipe.init_from and not refuses_legacy:
         inherited = earlier_runs.inherited_legacy(recipe.init_from, recipe)
         recipe.legacy = recipe.legacy + [name for name in inherited if name not in recipe.legacy]

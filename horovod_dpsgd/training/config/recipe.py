@@ -56,8 +56,6 @@ Legacy = Literal[
     "unseeded_task",  # the task is made with its script's random state, and a network keeps its default num_classes
     "untrained_language_token",  # Whisper's language token gets no loss
     "float32_gathers",  # a sharded model is gathered in float32, even with amp
-    "untrained_answer_starts",  # what a chat template puts between its generation prompt and an answer gets no loss
-    "unlimited_records",  # a conversation or a labelled text may have any size
 ]
 
 
@@ -85,7 +83,7 @@ class Recipe(BaseModel):
     model: str
     model_options: dict[str, Any] = {}
     data_options: dict[str, Any] = {}
-    data_version: Literal[1, 2] = 2  # how tasks prepare their data; a run keeps the version that it began with
+    data_version: Literal[1, 2, 3] = 3  # how tasks prepare their data; a run keeps the version that it began with
     data_dir: Path | None = None
     synthetic: bool = False  # random data of the task's shapes, to measure speed
     init_from: Path | None = None  # an earlier run, whose mean weights this one starts from

@@ -69,7 +69,6 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         17: _recipe_to_17,
         19: partial(_recipe_to_19, origin),
         20: _recipe_to_20,
-        21: _recipe_to_21,
     }
     return _apply(steps, keys, origin)
 
@@ -132,14 +131,6 @@ def _recipe_to_20(keys: Keys) -> Keys:
     return keys
 
 
-def _recipe_to_21(keys: Keys) -> Keys:
-    if keys.get("task") == "chat":
-        keys = _with_legacy(keys, "untrained_answer_starts")
-    if keys.get("task") in ("chat", "text", "passages"):
-        keys = _with_legacy(keys, "unlimited_records")
-    return keys
-
-
 def _recipe_in_result(run: Path) -> Keys:
     try:
         return dict(json.loads((run / "result.json").read_text())["config"])
@@ -199,7 +190,6 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
         14: partial(_with_upgraded_recipe, _recipe_to_14),
         15: partial(_with_upgraded_recipe, _recipe_to_15),
         17: partial(_with_upgraded_recipe, _recipe_to_17),
-        21: partial(_with_upgraded_recipe, _recipe_to_21),
     }
     return _apply(steps, state, "the job's state")
 

@@ -12,7 +12,6 @@ from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.loading import labelled, messages
 from benchmarks.nlp.loading.texts import Text
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training.storage import upgrade
 
 pytestmark = pytest.mark.usefixtures("cache")
 
@@ -50,7 +49,7 @@ def test_a_large_conversation_is_refused_unless_the_run_began_with_it(tmp_path, 
     records = [{"messages": messages.exchange("a", "b"), "unread": "c" * 300}, record]
     line = error_line(DataError, chat_task, tmp_path, records)
     assert line.startswith(f"{tmp_path}/a.jsonl, line 2: ") and line.endswith(cause)
-    recipe.legacy = upgrade.numbered_recipe({"format": 20, "task": "chat"}, "a run")["legacy"]
+    recipe.data_version = 2
     assert ChatTask(recipe).samples == 1
 
 
