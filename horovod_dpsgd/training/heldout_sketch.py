@@ -11,7 +11,6 @@ import math
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -22,6 +21,7 @@ from horovod_dpsgd.job.seeds import generator
 
 KEPT = 256  # projections of a field
 ROUNDING = 1e-4  # of a field's largest projection
+BLOCK = 2**14  # elements of a sample that are projected at once
 
 
 @dataclass
@@ -150,11 +150,11 @@ def _numeric_fields(value: Any, name: str) -> Iterator[tuple[str, Tensor]]:
             yield from _numeric_fields(inner, f"{name}/{index}")
 
 
-@lru_cache(maxsize=8)
-def _direction(width: int) -> Tensor:
-    return torch.rand(width, generator=generator("sketch", 0), dtype=torch.float64, device="cpu") - 0.5
-
-
 def _projections(rows: Tensor) -> list[float]:
-    values = rows.cpu().double().nan_to_num(0, 0, 0) @ _direction(rows.shape[1])
+    """Draw the direction again for each call, a block at a time: a whole one has twice the bytes of a sample."""
+    source = generator("sketch", 0)
+    values = torch.zeros(len(rows), dtype=torch.float64, device="cpu")
+    for block in rows.split(BLOCK, dim=1):
+        direction = torch.rand(block.shape[1], generator=source, dtype=torch.float64, device="cpu") - 0.5
+        values += block.cpu().double().nan_to_num(0, 0, 0) @ direction
     return [float(f"{value:.10g}") if math.isfinite(value) else 0.0 for value in values.tolist()]

@@ -9,7 +9,7 @@ import pytest
 import torch
 from conftest import HUNG, run
 
-from horovod_dpsgd.job.seeds import seed_everything
+from horovod_dpsgd.job.seeds import generator, seed_everything
 from horovod_dpsgd.training import Recipe, same_heldout
 from horovod_dpsgd.training.heldout_sketch import Sketch, overlap
 from horovod_dpsgd.training.startup import seeded, task_checks
@@ -39,6 +39,23 @@ def padded(rows):
 
 def draws(recipe, _may_fetch=False):
     return random.random(), np.random.rand(), torch.rand(1).item()
+
+
+def test_large_samples_have_their_stored_projections_and_need_little_memory():
+    samples = [torch.randn(1, 1_000_000 + extra, generator=torch.Generator().manual_seed(0)) for extra in range(3)]
+    sketch = Sketch(1)
+    with torch.profiler.profile(profile_memory=True) as profile:
+        for sample in samples:
+            sketch.add(sample)
+    allocations = [event.self_cpu_memory_usage for event in profile.events()]
+    assert 0 < max(allocations) < samples[0].nbytes / 10
+    assert sum(allocations) == 0, "nothing is kept"
+
+    def projection(sample):  # onto the whole direction, as in the sketches of stored runs
+        direction = torch.rand(sample.numel(), generator=generator("sketch", 0), dtype=torch.float64) - 0.5
+        return float(sample.double() @ direction)
+
+    assert sorted(sketch.fields[""].counts) == pytest.approx(sorted(map(projection, samples)), rel=1e-9)
 
 
 def test_a_task_draws_by_the_seed_of_its_run():
