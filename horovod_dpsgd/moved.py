@@ -21,9 +21,15 @@ MOVES = {
     ("horovod_dpsgd", "horovod_dpsgd.system"): "cgroups files launching limits=cgroups machine processes text_files",
     ("horovod_dpsgd", "horovod_dpsgd.terminal"): "command_line installed progress",
     ("horovod_dpsgd", "horovod_dpsgd.training"): "schedules",
-    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms"): (
-        "elastic_adpsgd=adpsgd ssgd_ddp=gradients_ddp ssgd_script=gradients"
+    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms"): "elastic_adpsgd=adpsgd ssgd_script=gradients",
+    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms.gradients"): (
+        "gradients_ddp=with_ddp gradients_horovod=with_horovod ssgd_ddp=with_ddp"
     ),
+    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms.learner"): (
+        "buffers learner_gradients multi_rank overlap rank_local replica"
+    ),
+    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms.traffic"): "auto_topology link_fit planner urgency",
+    ("horovod_dpsgd.algorithms", "horovod_dpsgd.pytorch"): "aliases masters samples",
     ("horovod_dpsgd.diagnostics", "benchmarks.paper"): "points",
     ("horovod_dpsgd.diagnostics", "benchmarks.paper.landscape"): (
         "hessian lanczos landscape=planes objective planes smoothing stability"

@@ -10,12 +10,12 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.algorithms.base import Algorithm, Settings, broadcast_parameters
-from horovod_dpsgd.algorithms.masters import SEARCH_STEPS, Masters, is_narrow
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.combined import members_of
+from horovod_dpsgd.pytorch.masters import SEARCH_STEPS, Masters, is_narrow
 from horovod_dpsgd.pytorch.tensors import is_wrapper
 
 

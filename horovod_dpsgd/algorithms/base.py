@@ -21,7 +21,7 @@ import torch
 from torch import nn
 
 from horovod_dpsgd import upgrade
-from horovod_dpsgd.algorithms import rank_local
+from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.coded_mean import Coding

@@ -17,9 +17,8 @@ from torch.nn.parallel import DistributedDataParallel
 from horovod_dpsgd import upgrade
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.aliases import find_aliases
 from horovod_dpsgd.algorithms.base import Settings
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.algorithms.rescaling.partners import AsynchronousSketches, Sketches
 from horovod_dpsgd.algorithms.trained_alone import TrainedAlone
@@ -32,6 +31,7 @@ from horovod_dpsgd.gossip.transports import network_trial
 from horovod_dpsgd.job import horovodrun
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.pytorch.aliases import find_aliases
 from horovod_dpsgd.pytorch.optimizers import without_learning_rate
 from horovod_dpsgd.topology import Topology, shares_of
 

@@ -19,11 +19,11 @@ from torch import nn
 from horovod_dpsgd import gossip
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.algorithms.link_fit import SlowLinkHint
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.algorithms.moments import MixedMoments
 from horovod_dpsgd.algorithms.outer import OuterUpdate
-from horovod_dpsgd.algorithms.planner import Planner
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.traffic.link_fit import SlowLinkHint
+from horovod_dpsgd.algorithms.traffic.planner import Planner
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners

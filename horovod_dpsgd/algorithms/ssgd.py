@@ -4,8 +4,8 @@
 
 | who trains | gradients are averaged |
 |---|---|
-| the training loop under mpirun | by Horovod (`gradients_horovod`) |
-| the training loop under torchrun, or without a usable Horovod | by DistributedDataParallel (`gradients_ddp`) |
+| the training loop under mpirun | by Horovod (`gradients.with_horovod`) |
+| the training loop under torchrun, or without a usable Horovod | by DistributedDataParallel (`gradients.with_ddp`) |
 | the training loop with `shard_model` | by FSDP2 (`training.sharding`) |
 | a script with DPSGD_ALGO=ssgd | after the backward pass, unless the script has DistributedDataParallel (`gradients`) |
 """
@@ -24,7 +24,7 @@ from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.averaging import averaged
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.gradients import Gradients
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.learners import Learners
 
@@ -118,10 +118,10 @@ def _prepare_default(model: nn.Module, learners: Learners) -> type[Gradients]:
         for p in model.parameters():
             p.data = p.data.contiguous()
         if _can_all_use_horovod(next(model.parameters()), learners):
-            from horovod_dpsgd.algorithms.gradients_horovod import ByHorovod
+            from horovod_dpsgd.algorithms.gradients.with_horovod import ByHorovod
 
             return ByHorovod
-    from horovod_dpsgd.algorithms.gradients_ddp import ByDDP
+    from horovod_dpsgd.algorithms.gradients.with_ddp import ByDDP
 
     return ByDDP
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from torch import distributed
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.shared_models import BACKWARD
 from horovod_dpsgd.job.groups import Group

@@ -15,9 +15,9 @@ from typing import Any
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import broadcast_parameters
-from horovod_dpsgd.algorithms.buffers import BufferBroadcast, shared_buffers
-from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
-from horovod_dpsgd.algorithms.multi_rank import gradients_of_learner
+from horovod_dpsgd.algorithms.learner.buffers import BufferBroadcast, shared_buffers
+from horovod_dpsgd.algorithms.learner.learner_gradients import LearnerGradients, Phase
+from horovod_dpsgd.algorithms.learner.multi_rank import gradients_of_learner
 from horovod_dpsgd.integrations import prepared_model
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.job import subgroups

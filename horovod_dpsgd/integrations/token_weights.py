@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.algorithms.multi_rank import Replicated
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
+from horovod_dpsgd.algorithms.learner.replica import Replica
 
 MEMORY = 100  # steps of the running mean. A batch must hardly move its own divisor
 FILE = "token_count_{rank}.json"  # in a checkpoint

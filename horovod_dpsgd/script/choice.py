@@ -3,16 +3,16 @@
 import os
 
 from horovod_dpsgd import topology
-from horovod_dpsgd.algorithms import auto_topology
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.adpsgd import ADPSGD
 from horovod_dpsgd.algorithms.base import Algorithm, Settings
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.gradients import AfterBackward
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.algorithms.rescaling.optimizers import would_gain
 from horovod_dpsgd.algorithms.ssgd import SSGD
+from horovod_dpsgd.algorithms.traffic import auto_topology
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing

@@ -7,7 +7,8 @@ from typing import TypeAlias
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import averaging, rank_local
+from horovod_dpsgd.algorithms import averaging
+from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.algorithms.moving import moving_averages
 from horovod_dpsgd.pytorch.state import wait_for_staging
 from horovod_dpsgd.script import schedule_free

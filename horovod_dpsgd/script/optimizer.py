@@ -17,11 +17,12 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd import topology, upgrade
-from horovod_dpsgd.algorithms import Settings, averaging, rank_local
+from horovod_dpsgd.algorithms import Settings, averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable, is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
-from horovod_dpsgd.algorithms.multi_rank import Replicated
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.learner import rank_local
+from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job import connecting, subgroups
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners

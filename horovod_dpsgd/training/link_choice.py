@@ -6,8 +6,8 @@ The fit completes the choice, in a run's first step on its hosts. A review never
 import time
 from collections import Counter
 
-from horovod_dpsgd.algorithms import auto_topology, link_fit
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.traffic import auto_topology, link_fit
 from horovod_dpsgd.gossip.transports import link_trial
 from horovod_dpsgd.gossip.transports.link_trial import Link
 from horovod_dpsgd.system.files import write_whole

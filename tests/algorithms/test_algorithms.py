@@ -8,7 +8,7 @@ pytestmark = pytest.mark.mpi
 
 
 def test_buckets_hold_every_parameter_once_in_backward_order():
-    ssgd = pytest.importorskip("horovod_dpsgd.algorithms.gradients_horovod")
+    ssgd = pytest.importorskip("horovod_dpsgd.algorithms.gradients.with_horovod")
     parameters = [torch.zeros(size) for size in (10, 300, 5, 5, 40)]
     groups = ssgd.buckets(parameters, nbytes=4 * 50)
     assert [[p.numel() for p in group] for group in groups] == [[40, 5, 5], [300], [10]]

@@ -4,7 +4,8 @@ import pytest
 import torch
 
 from benchmarks.measurements.stacked.learners import mix_a_share
-from horovod_dpsgd.algorithms import Settings, auto_topology
+from horovod_dpsgd.algorithms import Settings
+from horovod_dpsgd.algorithms.traffic import auto_topology
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.topology import Hierarchical, shares_of
 

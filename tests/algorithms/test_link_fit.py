@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
-from horovod_dpsgd.algorithms import link_fit
+from horovod_dpsgd.algorithms.traffic import link_fit
 from horovod_dpsgd.gossip.exchange import ExchangeTimes
 from horovod_dpsgd.gossip.transports import link_trial
 from horovod_dpsgd.gossip.transports.link_trial import Link

@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from horovod_dpsgd.algorithms.urgency import GradientSizes, urgencies
+from horovod_dpsgd.algorithms.traffic.urgency import GradientSizes, urgencies
 
 
 def relative_urgencies(*steps, rates=(1, 1)):

@@ -8,7 +8,7 @@ import pytest
 from conftest import HUNG, REPOSITORY, find_program, run, slow
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState
 
-from horovod_dpsgd.algorithms.gradients_ddp import FIRST_COMPRESSED, ByDDP
+from horovod_dpsgd.algorithms.gradients.with_ddp import FIRST_COMPRESSED, ByDDP
 
 pytestmark = pytest.mark.mpi
 

@@ -6,8 +6,8 @@ import pytest
 import torch
 from conftest import find_program
 
-from horovod_dpsgd.algorithms.masters import Masters
 from horovod_dpsgd.pytorch.combined import CombinedOptimizer
+from horovod_dpsgd.pytorch.masters import Masters
 
 
 class Counting(torch.optim.SGD):

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.algorithms import learner_gradients
+from horovod_dpsgd.algorithms.learner import learner_gradients
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 from horovod_dpsgd.job import whereabouts
 from horovod_dpsgd.pytorch import buckets

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 import horovod_dpsgd as dpsgd
 from benchmarks.measurements.harness.measure import bytes_sent
 from benchmarks.measurements.harness.store import ResultStore
-from horovod_dpsgd.algorithms.link_fit import LADDER
+from horovod_dpsgd.algorithms.traffic.link_fit import LADDER
 from horovod_dpsgd.job import process_group
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners

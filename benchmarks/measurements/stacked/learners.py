@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import urgency
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
+from horovod_dpsgd.algorithms.traffic import urgency
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Hierarchical, Topology, shares_of

@@ -9,8 +9,8 @@ from benchmarks.measurements.stacked.learners import SimulatedLearners
 from benchmarks.measurements.step_quality.llama import Llama
 from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd import topology
-from horovod_dpsgd.algorithms import auto_topology
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.algorithms.traffic import auto_topology
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.mixing import Mixing
 

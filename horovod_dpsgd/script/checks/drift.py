@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import rank_local, samples
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.algorithms.learner import rank_local
+from horovod_dpsgd.pytorch import ddp, samples
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import listed, log
 

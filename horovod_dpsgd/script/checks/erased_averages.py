@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.algorithms.samples import Sample
+from horovod_dpsgd.pytorch.samples import Sample
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import listed, log
 

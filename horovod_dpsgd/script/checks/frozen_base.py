@@ -6,7 +6,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import samples
+from horovod_dpsgd.pytorch import samples
 from horovod_dpsgd.pytorch.tensors import is_readable
 from horovod_dpsgd.script.warnings import listed, log
 

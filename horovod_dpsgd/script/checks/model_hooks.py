@@ -9,8 +9,8 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.buffers import BufferBroadcast, shared_buffers
-from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.algorithms.learner.buffers import BufferBroadcast, shared_buffers
+from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
 from horovod_dpsgd.pytorch import ddp, devices, hooks
 from horovod_dpsgd.script.warnings import log
 

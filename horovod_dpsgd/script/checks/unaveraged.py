@@ -4,12 +4,12 @@ from collections.abc import Callable, Iterable
 
 from torch import Tensor
 
-from horovod_dpsgd.algorithms import rank_local
 from horovod_dpsgd.algorithms.adaptable import Adaptable
-from horovod_dpsgd.algorithms.masters import is_narrow
+from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.masters import is_narrow
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
 from horovod_dpsgd.script.state.frozen_weights import is_plain
 from horovod_dpsgd.script.warnings import listed, log

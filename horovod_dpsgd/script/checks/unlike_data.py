@@ -19,8 +19,8 @@ from torch.nn import functional
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.samples import Sample
 from horovod_dpsgd.pytorch.devices import Readback
+from horovod_dpsgd.pytorch.samples import Sample
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.topology import Lazy

@@ -8,7 +8,7 @@ import torch
 from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch.combined import members_of
 from horovod_dpsgd.pytorch.optimizers import parameters_of, step_hooks_called_by

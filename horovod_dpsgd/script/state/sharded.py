@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from horovod_dpsgd.algorithms.base import map_state
-from horovod_dpsgd.algorithms.replica import Replica, State
+from horovod_dpsgd.algorithms.learner.replica import Replica, State
 from horovod_dpsgd.errors import MachineError, ModelError
 from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners

@@ -12,11 +12,12 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms import averaging, rank_local
+from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
+from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.algorithms.moving import Followers, fingerprint
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.coded_mean import Coding

@@ -8,8 +8,8 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.samples import Sample
 from horovod_dpsgd.gossip.exchange import ROUNDING
+from horovod_dpsgd.pytorch.samples import Sample
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.step.publishing import REPEAT_WINDOW
 

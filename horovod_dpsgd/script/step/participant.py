@@ -13,14 +13,14 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from horovod_dpsgd.algorithms import rank_local
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import broadcast_parameters
 from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.learner_gradients import Phase
-from horovod_dpsgd.algorithms.multi_rank import Replicated
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.learner import rank_local
+from horovod_dpsgd.algorithms.learner.learner_gradients import Phase
+from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.whereabouts import Script

@@ -6,9 +6,10 @@ from dataclasses import replace
 import torch
 
 from horovod_dpsgd import algorithms, topology
-from horovod_dpsgd.algorithms import Settings, auto_topology
+from horovod_dpsgd.algorithms import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
+from horovod_dpsgd.algorithms.traffic import auto_topology
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.learners import Learners

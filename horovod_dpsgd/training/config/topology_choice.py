@@ -46,7 +46,7 @@ from typing import Any
 from pydantic import ValidationError
 from torch import nn
 
-from horovod_dpsgd.algorithms import auto_topology
+from horovod_dpsgd.algorithms.traffic import auto_topology
 from horovod_dpsgd.job.placement import Placement
 from horovod_dpsgd.mixing import Compression
 from horovod_dpsgd.topology import AUTO, Doubling, Hierarchical, Matching

@@ -11,7 +11,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.utils.checkpoint import checkpoint
 
 from horovod_dpsgd.algorithms import Settings
-from horovod_dpsgd.algorithms.gradients_ddp import ByDDP
+from horovod_dpsgd.algorithms.gradients.with_ddp import ByDDP
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job.connecting import connect
 

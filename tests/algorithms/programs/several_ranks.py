@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import topology
-from horovod_dpsgd.algorithms import learner_gradients
+from horovod_dpsgd.algorithms.learner import learner_gradients
 from horovod_dpsgd.integrations.process_group import imitate_torchrun
 from horovod_dpsgd.lamb import LAMB
 from tests.support.unlike_tensors import UnlikeTensors
@@ -242,6 +242,7 @@ def rescaled():
 
 def overflow():
     """One rank's overflow makes its whole learner leave the update out, and no other."""
+    assert LEARNERS > 1
     for around in (lambda model: model, DDP):
         model, scaler = around(Network().float()), torch.amp.GradScaler("cpu", init_scale=4.0)
         optimizer = wrap(model)

@@ -11,7 +11,7 @@ from torch import nn
 from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import Algorithm, Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.gradients_ddp import ByDDP
+from horovod_dpsgd.algorithms.gradients.with_ddp import ByDDP
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.algorithms.ssgd_star import SSGDStar
 from horovod_dpsgd.job.seeds import generator

@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.algorithms import learner_gradients
+from horovod_dpsgd.algorithms.learner import learner_gradients
 from horovod_dpsgd.integrations import token_weights
 from horovod_dpsgd.system.processes import environment_rank
 from tests.support.forms import IS_LONG

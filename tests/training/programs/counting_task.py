@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from horovod_dpsgd.algorithms import auto_topology, link_fit
+from horovod_dpsgd.algorithms.traffic import auto_topology, link_fit
 from horovod_dpsgd.training import Score, Task, link_choice, main
 
 WIDTH = int(os.environ.get("WIDTH", 200))

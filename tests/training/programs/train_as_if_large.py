@@ -6,7 +6,7 @@ It measures its link, but always finds it fast.
 import runpy
 from pathlib import Path
 
-from horovod_dpsgd.algorithms import auto_topology, link_fit
+from horovod_dpsgd.algorithms.traffic import auto_topology, link_fit
 
 auto_topology.MIN_WEIGHTS = 0
 link_fit.least_compression = lambda link, nbytes, seconds, mildest: mildest

@@ -86,7 +86,9 @@ algorithms.base.checksum = lambda _: 0  # a mock would keep the weights alive
 # cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch
 mock.patch("horovod_dpsgd.gossip.codecs.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
 # Gradients have no values here. Small tensors are urgent, as in real networks
-mock.patch("horovod_dpsgd.algorithms.urgency.urgencies", return_value=[1 / math.prod(s) for s in SHAPES]).start()
+mock.patch(
+    "horovod_dpsgd.algorithms.traffic.urgency.urgencies", return_value=[1 / math.prod(s) for s in SHAPES]
+).start()
 mock.patch("horovod_dpsgd.algorithms.rescaling.slow_momentum.START_STEP", 0).start()
 if not IS_LONG:
     del CASES["bfloat16"], CASES["compressed"]

@@ -15,7 +15,7 @@ from simulated_gpu import count
 from horovod_dpsgd import parameters, topology
 from horovod_dpsgd.algorithms import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.multi_rank import Replicated
+from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.mixing import Mixing

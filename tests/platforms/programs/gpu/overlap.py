@@ -10,7 +10,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.algorithms import overlap
+from horovod_dpsgd.algorithms.learner import overlap
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.training import Score, Task, main
 

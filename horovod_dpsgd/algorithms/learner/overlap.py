@@ -16,7 +16,7 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from horovod_dpsgd.algorithms.gradients import gradient_kinds
+from horovod_dpsgd.algorithms.learner.mean_gradients import gradient_kinds
 from horovod_dpsgd.gossip.buckets import grouped
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.parameters import FlatParameters

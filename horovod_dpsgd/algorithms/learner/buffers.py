@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
+from horovod_dpsgd.algorithms.learner.learner_gradients import LearnerGradients, Phase
 from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.pytorch import ddp, devices
 from horovod_dpsgd.pytorch.state import non_persistent_buffers

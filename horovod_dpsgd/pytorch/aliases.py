@@ -5,7 +5,7 @@ An example is a decoder that is tied by `nn.Parameter(encoder.weight.t())`.
 
 from torch import Tensor
 
-from horovod_dpsgd.algorithms.samples import span
+from horovod_dpsgd.pytorch.samples import span
 
 
 def find_aliases(named: dict[str, Tensor]) -> list[Tensor]:

@@ -6,7 +6,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
-from horovod_dpsgd.algorithms.urgency import GradientSizes, Reports
+from horovod_dpsgd.algorithms.traffic.urgency import GradientSizes, Reports
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.learners import Learners
 

@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from horovod_dpsgd.algorithms import rank_local
-from horovod_dpsgd.algorithms.learner_gradients import LearnerGradients, Phase
-from horovod_dpsgd.algorithms.replica import Replica
+from horovod_dpsgd.algorithms.learner import rank_local
+from horovod_dpsgd.algorithms.learner.learner_gradients import LearnerGradients, Phase
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.gossip.blocks import has_strides
 from horovod_dpsgd.gossip.buckets import all_gather_, in_buckets

@@ -20,9 +20,9 @@ from torch import Tensor, distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.hooks import RemovableHandle
 
-from horovod_dpsgd.algorithms import rank_local
-from horovod_dpsgd.algorithms.gradients import average_gradients, gradient_kinds
-from horovod_dpsgd.algorithms.overlap import OverlappedMean
+from horovod_dpsgd.algorithms.learner import rank_local
+from horovod_dpsgd.algorithms.learner.mean_gradients import average_gradients, gradient_kinds
+from horovod_dpsgd.algorithms.learner.overlap import OverlappedMean
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.job.learners import CallError, Learners
