@@ -8,9 +8,10 @@ from horovod_dpsgd.job import subgroups
 PROGRAM = find_program("several_ranks.py")
 BETWEEN_LEARNERS = (
     "ddp_before_and_after", "options", "compressed", "shared_budget", "observed_share", "rescaled", "resumed", "errors",
+    "overflow",
 )  # fmt: skip
 WITHIN_A_LEARNER = (
-    "equation", "passes_of_one_rank", "overflow", "skipped", "unusual_gradients", "sparse_and_unfrozen", "checkpointed",
+    "equation", "passes_of_one_rank", "skipped", "unusual_gradients", "sparse_and_unfrozen", "checkpointed",
     "loaded_on_rank_0", "recipe",
 )  # fmt: skip
 

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from conftest import HUNG, environment, find_program, run, slow
+from conftest import HUNG, environment, find_program, run
 
 
 @pytest.mark.mpi
@@ -90,7 +90,7 @@ def test_worker_processes_know_their_learner_and_connect_to_nobody(request, tmp_
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize("method", ["fork", slow("spawn")])
+@pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_multiprocessing_may_start_learners(loaded_python, tmp_path, method):
     program = find_program("started_by_multiprocessing.py")
     done = run([loaded_python, str(program), method, str(tmp_path / "store")], HUNG, 0)

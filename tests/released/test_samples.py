@@ -25,7 +25,7 @@ ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(SAMPLES.g
 # Faster tests take the same steps of the upgrade as the runs of these releases
 ONLY_IN_SOAK = ("0.1.0-72ab", "0.1.0-e922", "0.1.0-222a", "0.2.0", "0.3.0", "0.4.0", "0.10.0-ed2a")
 # These take long, so without --soak only the first release that had them stands for the later ones
-FIRST_RELEASE = {"asr-whisper": "0.9.0", "cv-elastic": "0.5.0", "nlp-sharded": "0.10.0"}
+FIRST_RELEASE = {"asr-whisper": "0.9.0", "nlp-sharded": "0.10.0"}
 ROUNDING = 1e-4  # of a loss, on another processor
 
 

@@ -84,7 +84,7 @@ def test_unsharded_learners_train_by_equation_2(loaded_python, tmp_path, wrapper
 @pytest.mark.parametrize(
     ("wrapper", "asynchronous"),
     [
-        pytest.param("ddp", False, marks=pytest.mark.slow),
+        ("ddp", False),
         pytest.param("fsdp", True, marks=needs_fsdp),
         pytest.param("ddp", True, marks=pytest.mark.slow),
         pytest.param("fsdp", False, marks=[needs_fsdp, pytest.mark.slow]),

@@ -42,7 +42,7 @@ def come_closer(model: nn.Linear, optimizer: torch.optim.Optimizer, without_exch
     return False
 
 
-def try_options(asynchronous: bool, together: int = 1) -> None:
+def try_options(asynchronous: bool, together: int = 2) -> None:
     """Trains until any `together` choices have met in some combination. All refusals are checked."""
     combinations, tried = list(itertools.product(COMPRESSIONS, TOPOLOGIES, OTHERS)), set()
     random.Random(0).shuffle(combinations)  # in order, each would differ from the last in only one choice
