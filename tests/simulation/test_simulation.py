@@ -56,12 +56,13 @@ def test_no_scenario_depends_on_the_order_of_the_threads(loaded_python):
 
 
 def test_every_invariant_finds_a_planted_bug(loaded_python, soak):
-    bugs = BUGS if soak else dict(list(BUGS.items())[::8])
+    name_for_invariant = {bug.invariant: name for name, bug in reversed(BUGS.items())}
+    bugs = BUGS if soak else {name: BUGS[name] for name in name_for_invariant.values()}
     lines = simulate(loaded_python, bugs, status=1)
     for name, bug in bugs.items():
         replay = f"Replay: python -m tests.simulation {bug.scenario} --plant {name} --verbose"
         assert any(line.startswith(f"{bug.invariant}: ") and line.endswith(replay) for line in lines), name
-    assert {bug.invariant for bug in BUGS.values()} == set(INVARIANTS)
+    assert {bug.invariant for bug in bugs.values()} == set(INVARIANTS)
 
 
 def test_an_invariant_that_rarely_applies_fails_the_run(capsys):
