@@ -48,8 +48,14 @@ WHISPER = SHARED | {
     "lr": 0.003,
     "eval_own": False,
 }
-SHARDED = TEXT | {"shard_model": True}
-RECIPES = {"cv-folders": IMAGES, "nlp-text": TEXT, "cv-elastic": IMAGES, "asr-whisper": WHISPER, "nlp-sharded": SHARDED}
+RECIPES = {
+    "cv-folders": IMAGES,
+    "nlp-text": TEXT,
+    "cv-elastic": IMAGES,
+    "asr-whisper": WHISPER,
+    "nlp-sharded": TEXT | {"shard_model": True},
+    "nlp-one-learner": TEXT | {"ranks_per_learner": 2},
+}
 
 
 def write_data(folder: Path) -> None:
@@ -119,6 +125,8 @@ def make_samples(commit: str, scratch: Path) -> Path:
         names.append("asr-whisper")
     if (source / "horovod_dpsgd/training/sharding.py").exists():
         names.append("nlp-sharded")
+    if (source / "horovod_dpsgd/training/storage/common_tensors.py").exists():
+        names.append("nlp-one-learner")
     for name in names:
         write_run(source, folder, name)
     pack(folder, target := SAMPLES / f"{version}-{commit}.tar.xz")
