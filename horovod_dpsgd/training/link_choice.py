@@ -54,7 +54,7 @@ def fit(state: RunState, algorithm: DPSGD, step_seconds: float, is_warmed_up: bo
     if learners.size > 2 and compression >= RISKY_COMPRESSION:
         state.log.say(
             f"warning: with so much compression, {learners.size} learners can need far more steps than SSGD: use "
-            "a larger --batch-size, which gives the link more time. From scratch, also try half the learning rate"
+            "a larger --batch-size, which gives the link more time. Also check the learning rate (docs/choosing.md)"
         )
 
 
