@@ -90,9 +90,8 @@ class DecentralizedOptimizer(Wrapper):
             An elastic job needs none, because each learner holds one replica.
         mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
         rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, and estimate Adam's
-            second moment from as many samples as under DDP. It has no effect on SGD. Start from your learning rate and
-            betas. With many learners, a lower learning rate or `slow_momentum` gives a lower loss. `None` is like
-            `False`, but logs a hint if `True` would help.
+            second moment from as many samples as under DDP. It has no effect on SGD. Start from your betas, and see
+            docs/choosing.md for the learning rate. `None` is like `False`, but logs a hint if `True` would help.
         ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
             their gradients as under DDP, and together send one copy of the weights per exchange. `None` is like 1, but
             logs a hint if other options would send less between hosts. In an elastic job the command's

@@ -21,8 +21,8 @@ SLOW_START_ADVICE = (
     "run `sysctl -w net.ipv4.tcp_slow_start_after_idle=0` on each host"
 )
 BBR_ADVICE = (
-    "the hosts are far apart, and their TCP slows down at each lost packet. On a link that lost 0.5% of them, BBR "
-    "carried 36 times as much: run `sysctl -w net.ipv4.tcp_congestion_control=bbr` on each host"
+    "the hosts are far apart, and their TCP slows down at each lost packet, which BBR does not: "
+    "run `sysctl -w net.ipv4.tcp_congestion_control=bbr` on each host"
 )
 UNANSWERED = struct.Struct("2xBB")  # of tcp_info: the retransmissions and the probes since the last answer
 MIN_RTT = struct.Struct("148xi")  # of tcp_info in <linux/tcp.h>. Unlike the mean, it does not grow with the load
