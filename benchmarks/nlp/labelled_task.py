@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import interim
-from benchmarks.common.loading import limits
 from benchmarks.common.loading.rules import Rules
 from benchmarks.common.wording import abridged
 from benchmarks.nlp import unigram
@@ -135,7 +134,6 @@ def find_files(
     """Return the files of a record, or else those that the recipe finds in `data`, and how to read them."""
     rules = Rules.of(recipe.legacy)
     columns = (options.text_column, options.label_column)
-    is_limited = recipe.data_version >= limits.SINCE_DATA_VERSION
-    reader = labelled.Reader(columns, say, options.missing_labels, not rules.takes_anything, is_limited)
+    reader = labelled.Reader(columns, say, options.missing_labels, uses_schemas=not rules.takes_anything)
     files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader, rules)
     return files, reader

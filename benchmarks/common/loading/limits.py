@@ -1,40 +1,31 @@
-"""The limits of size that docs/data.md states. Input beyond them would take very long, or exhaust Python's stack."""
+"""Name input that is so large that it takes very long, or so deeply nested that it exhausts Python's stack."""
 
 import re
-from typing import Any
 
-MAX_CHARACTERS = 5_000_000  # of a conversation, a prompt or a labelled text: more than a million tokens
-MAX_MESSAGES = 10_000  # of a conversation
-MAX_DEPTH = 200  # of arrays and objects in JSON
-SINCE_DATA_VERSION = 3  # the first two do not apply to runs of an earlier one
-TOO_DEEP = f"the JSON is nested more than {MAX_DEPTH} levels deep"
+from horovod_dpsgd.system.once import Once
+from horovod_dpsgd.system.processes import environment_local_rank
+from horovod_dpsgd.terminal.progress import say
+
+MANY_CHARACTERS = 5_000_000  # of a conversation, a prompt or a labelled text: more than a million tokens
+SAFE_DEPTH = 200  # of arrays and objects in JSON. How many more Python can parse depends on its version
+TOO_DEEP = f"the JSON is nested more than {SAFE_DEPTH} levels deep"
 STRING_OR_BRACKET = re.compile(r""""[^"\\]*(?:\\.[^"\\]*)*"?|[][{}]""")
 STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
 
-
-def too_long(characters: int) -> str:
-    """Return why a record of this size is refused, or "" if it is not."""
-    if characters <= MAX_CHARACTERS:
-        return ""
-    return f"it has {characters:,} characters, and the limit is {MAX_CHARACTERS:,}"
+_say_once = Once(say)
 
 
-def is_too_deep(value: Any) -> bool:
-    """Return whether parsed JSON exceeds `MAX_DEPTH`."""
-    level = [value] if isinstance(value, dict | list) else []
-    for _ in range(MAX_DEPTH):
-        if not level:
-            break
-        items = (item for each in level for item in (each.values() if isinstance(each, dict) else each))
-        level = [item for item in items if isinstance(item, (dict, list))]
-    return bool(level)
+def warn_if_long(place: str, characters: int) -> None:
+    """Call it before a record is rendered or tokenized, so that the user knows what the program is waiting for."""
+    if characters > MANY_CHARACTERS and environment_local_rank() == 0:
+        _say_once(f"warning: {place} has {characters:,} characters, so it may take minutes and much memory")
 
 
 def line_of_excess(text: str) -> int:
-    """Return the number of the line, from 1, in which JSON text first exceeds `MAX_DEPTH`."""
+    """Return the number of the line, from 1, in which JSON text first exceeds `SAFE_DEPTH`."""
     depth = 0
     for found in STRING_OR_BRACKET.finditer(text):
         depth += STEPS.get(found[0], 0)
-        if depth > MAX_DEPTH:
+        if depth > SAFE_DEPTH:
             return 1 + text.count("\n", 0, found.start())
     return 1

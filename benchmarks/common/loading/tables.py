@@ -159,16 +159,12 @@ def _objects(path: Path, skip: Skip = refuse) -> Iterator[tuple[str, Any]]:
 
 def _parsed(text: str, path: Path, line: int = 1) -> Any:
     try:
-        value = json.loads(text)
-        is_too_deep = len(text) > 2 * limits.MAX_DEPTH and limits.is_too_deep(value)
+        return json.loads(text)
     except RecursionError:
-        is_too_deep = True
+        raise DataError(f"{path}, line {line + limits.line_of_excess(text) - 1}: {limits.TOO_DEEP}") from None
     except ValueError as error:
         at = line + getattr(error, "lineno", 1) - 1
         raise DataError(f"{path}, line {at}: this is not JSON ({getattr(error, 'msg', error)}): {RECORDS}") from error
-    if is_too_deep:
-        raise DataError(f"{path}, line {line + limits.line_of_excess(text) - 1}: {limits.TOO_DEEP}")
-    return value
 
 
 def fasttext_rows(path: Path, columns: Sequence[str]) -> Rows:

@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from benchmarks.common import classification, pretrained
 from benchmarks.common.inputs import with_cells
-from benchmarks.common.loading import limits
 from benchmarks.common.options import parse
 from benchmarks.common.recorded_classifier import Found, RecordedClassifier
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
@@ -112,9 +111,7 @@ class TextClassifier(TextModel, RecordedClassifier):
         options = self._options
         remark = say if speaks else _stay_silent
         columns = options.text_column, options.label_column
-        uses_schemas = not labelled.are_numbers(self._classes)
-        is_limited = self.recipe.data_version >= limits.SINCE_DATA_VERSION
-        reader = labelled.Reader(columns, remark, options.missing_labels, uses_schemas, is_limited)
+        reader = labelled.Reader(columns, remark, options.missing_labels, not labelled.are_numbers(self._classes))
 
         def has_classes(test: Text, folder: Path) -> bool:
             return not reader.labels_in(test, folder, "test").isdisjoint(self._classes)

@@ -36,10 +36,8 @@ def read(request: Request, columns: Sequence[str]) -> Iterator[Input]:
         yield Input(f"prompt {number}", os.fsencode(prompt).decode(errors="replace"), "prompt", {})
     columns = [request.column] if request.column else sorted(columns, key=str.isdecimal)  # a name is safer
     for each in inputs.read(request, lambda path: _in_file(path, columns, request), holds_predictions):
-        excess = limits.too_long(len(each.text))
-        if excess:
-            request.skip(f"{each.source}: {excess}")
-        elif each.text.strip():
+        limits.warn_if_long(each.source, len(each.text))
+        if each.text.strip():
             yield each
         else:
             request.skip(f"{each.source} has no text")

@@ -117,6 +117,8 @@ class Dialogues(Text):
         for _, place, (*values, record) in self.rows((*self.columns, tables.RECORD)):
             try:
                 others = {name: value for key, value in record.items() if (name := key.strip().lower()) not in read}
+                cells = [*values, *(others.get(name, "") for name in OPTIONAL)]
+                limits.warn_if_long(place, sum(len(str(cell)) for cell in cells))
                 part = self._rendered(values, others)
             except Exception as error:  # a template is a program, and may raise anything
                 raise DataError(f"{place}: {error}") from error
@@ -161,10 +163,6 @@ class Dialogues(Text):
 
     def _rendered(self, values: Sequence[Any], others: dict[str, Any]) -> Part:
         """Render the values in `columns`. The record's other columns are removed from `others` as they are used."""
-        cells = [*values, *(others.get(name, "") for name in OPTIONAL)]
-        excess = limits.too_long(sum(len(str(cell)) for cell in cells))
-        if excess and self.data_version >= limits.SINCE_DATA_VERSION:
-            raise ValueError(excess)
         if len(values) == 1:
             return self._chat(list(messages.read(values[0])), others)
         prompt, answer = values
@@ -199,8 +197,6 @@ class Dialogues(Text):
 
     def _chat(self, chat: list[messages.Message], others: dict[str, Any], last: int = 0) -> Part:
         """Render a conversation by the template. If `last` is given, only so many last messages are trained."""
-        if len(chat) > limits.MAX_MESSAGES and self.data_version >= limits.SINCE_DATA_VERSION:
-            raise ValueError(f"it has {len(chat):,} messages, and the limit is {limits.MAX_MESSAGES:,}")
         if chat[0]["role"] != "system" and (system := _paragraphs(others.pop("system", None))):
             chat.insert(0, {"role": "system", "content": system})
         tools = [messages.decoded(tool) for tool in _take(others, "tools", list)]

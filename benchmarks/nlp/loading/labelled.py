@@ -48,14 +48,12 @@ class Reader(NamedTuple):
         say: Gets remarks for the user.
         missing: Labels that mean "no label".
         uses_schemas: Whether the class indices of Parquet files are replaced by the names in their schemas.
-        is_limited: Whether a text of more than `limits.MAX_CHARACTERS` is refused.
     """
 
     columns: Sequence[str]
     say: Say
     missing: Collection[str] = labels.MISSING
     uses_schemas: bool = True
-    is_limited: bool = True
 
     def parts(self, files: SplitFiles) -> tuple[list[Sample], list[Sample]]:
         """Return the samples of the training split, and those of the held-out split if there is one."""
@@ -83,9 +81,7 @@ class Reader(NamedTuple):
         sizes = Counter[Path]()
         markers = Counter[str]()
         for source, place, text, value in _rows(part, folder, name, columns):
-            excess = limits.too_long(len(text))
-            if excess and self.is_limited:
-                raise DataError(f"{place}: {excess}")
+            limits.warn_if_long(place, len(text))
             if isinstance(value, Path):  # a file or folder is never named after a missing value
                 label = value.name
             elif names := schema_of(source) or schema:
