@@ -33,21 +33,36 @@ def recordings(request: Request) -> Iterator[Requested]:
             yield sample, excerpt
 
     def is_known(path: Path) -> bool:
-        return bool(KALDI_FILE.fullmatch(path.name)) or (bool(listed) and path.resolve() in listed)
+        is_of_kaldi = bool(KALDI_FILE.fullmatch(path.name)) and any(map(_has_list, path.parents))
+        return is_of_kaldi or (bool(listed) and path.resolve() in listed)
 
     others = [path for path in request.paths if path.is_dir() or not _kaldi_folders(path)]
     yield from _with_excerpts(replace(request, paths=others), is_known)
 
 
 def _kaldi_folders(path: Path) -> list[Path]:
-    """Return the data folders in and below a folder, or the one that a file is a table of."""
+    """Return the data folder that a path is, or is a table of. A folder without recordings stands for those in it."""
     if not path.is_dir():
-        has_list = any(os.path.isfile(path.with_name(name)) for name in KALDI_LISTS)
-        return [path.parent] if has_list and KALDI_FILE.fullmatch(path.name) else []
-    files = walk(path, lambda _error: None)  # `inputs` reports what cannot be read
-    found = {path / folder for folder, name in files if name in KALDI_LISTS and not is_ignored(name)}
+        return [path.parent] if _has_list(path.parent) and KALDI_FILE.fullmatch(path.name) else []
+    if _has_list(path):
+        return [path]
+    found = set()
+    has_recordings = False
+    for folder, name in walk(path, lambda _error: None):  # `inputs` reports what cannot be read
+        if name in KALDI_LISTS:
+            found.add(path / folder)
+        elif name.lower().endswith(SUFFIXES) and not is_ignored(name):
+            has_recordings = True
     # A folder such as split4/1 repeats a part of the one that it is in
-    return sorted(folder for folder in found if found.isdisjoint(folder.parents))
+    outermost = sorted(folder for folder in found if found.isdisjoint(folder.parents))
+    if outermost and has_recordings:
+        say(f"{path}: each recording is one input. For Kaldi's utterances, name a data folder such as {outermost[0]}")
+        return []
+    return outermost
+
+
+def _has_list(folder: Path) -> bool:
+    return any(os.path.isfile(folder / name) for name in KALDI_LISTS)
 
 
 def _utterances(folder: Path, request: Request) -> Iterator[Requested]:

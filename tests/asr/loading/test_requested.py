@@ -33,8 +33,20 @@ def test_each_segment_is_one_input(data, names):
 
 
 def test_recordings_in_a_folder_keep_their_paths_and_are_read_once(data):
-    samples, skipped = found("data")
-    assert [name for name, *_ in samples] == ["one", "data/eval/near.wav", "data/new.wav"] and not skipped
+    write(data / "new.wav", "")
+    samples, skipped = found(data)
+    assert [name for name, *_ in samples] == ["one", "data/eval/near.wav", "data/eval/new.wav"] and not skipped
+
+
+def test_tables_in_subfolders_count_only_if_the_folder_has_no_recordings(data):
+    write(data / "segments", "u1 one 0 2\nu2 two 1 2\n")
+    whole = [("data/eval/near.wav", "near.wav", 0, None, None), ("data/new.wav", "new.wav", 0, None, None)]
+    assert found("data") == (whole, [])
+    Path("data/new.wav").unlink()
+    (data / "near.wav").unlink()
+    write(Path("data/utt20"), "")  # a recording without a suffix, named like Kaldi's utt2spk
+    samples, _ = found("data")
+    assert {name for name, *_ in samples} - {"u2"} == {"u1", "data/utt20"}
 
 
 def test_a_damaged_table_is_named(data):
