@@ -11,7 +11,7 @@ from conftest import HUNG, REPOSITORY, error_line, run
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training.config.arguments import parser
-from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.config.command_recipe import read_recipe, recipe_of
 from horovod_dpsgd.training.config.recipe import Recipe
 
 
@@ -61,6 +61,26 @@ def test_a_run_in_which_set_has_won_resumes_as_it_was_stored(tmp_path, capsys, s
     (tmp_path / "config.yaml").write_text(recipe_of(["--recipe=mnist", *stored.split()], recipes).text())
     resumed = recipe_of(["--resume", f"--output={tmp_path}", *words.split()], recipes)
     assert resumed.model_dump().items() >= expected.items() and "is followed by" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("stored", "words", "expected"),
+    [
+        (2, "--init-from {run}", 3),
+        (1, "--init-from {run}", 1),  # the weights need its tokens
+        (2, "--init-from {run} --set data_version=2", 2),
+        (2, "--init-from {run} --recipe {run}/config.yaml", 2),
+        (2, "--init-from {run} --output {run} --resume auto", 2),
+        (2, "", 2),  # a program's default recipe may name an `init_from` too
+    ],
+)
+def test_only_a_new_run_that_inherits_its_recipe_takes_the_corrected_masks(tmp_path, stored, words, expected):
+    recipes = REPOSITORY / "benchmarks/cv/recipes"
+    earlier = recipe_of(["--recipe=mnist", f"--set=data_version={stored}", f"--init-from={tmp_path}"], recipes)
+    config = tmp_path / "config.yaml"
+    config.write_text(earlier.text())
+    arguments = parser("", "").parse_args(words.format(run=tmp_path).split())
+    assert read_recipe(arguments, recipes, default=str(config)).data_version == expected
 
 
 @pytest.mark.parametrize(
