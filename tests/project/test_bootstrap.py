@@ -277,6 +277,24 @@ def test_open_mpis_ssh_has_keep_alives_unless_the_user_has_chosen(bootstrap, tmp
     assert {f"serveraliveinterval {interval}", f"serveralivecountmax {count}"} <= set(settings)
 
 
+@pytest.mark.skipif(shutil.which("ompi_info") is None, reason="the option is Open MPI's")
+def test_horovodruns_port_and_key_reach_ssh(tmp_path, monkeypatch):
+    runner = pytest.importorskip("horovod.runner.mpi_run")
+    from horovod.runner.common.util.settings import Settings
+
+    ssh = tmp_path / "ssh"
+    ssh.write_text(f'#!/bin/sh\necho "$*" > {tmp_path}/arguments\nexit 1\n')
+    ssh.chmod(0o755)
+    monkeypatch.setattr(runner, "_get_mpi_implementation", lambda *_, **__: runner._OMPI_IMPL)
+    variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "HOME": str(tmp_path), "PRTE_MCA_prte_do_not_resolve": "1"}
+    settings = Settings(num_proc=1, hosts="far.invalid:1", ssh_port=2222, ssh_identity_file="key", tcp_flag=True)
+    with mock.patch.object(os, "execve") as execve:
+        runner.mpi_run(settings, None, variables, ["true"])
+    _, words, env = execve.call_args.args
+    subprocess.run(words, env=env, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+    assert "-p 2222 -i key far.invalid" in (tmp_path / "arguments").read_text()
+
+
 @pytest.fixture
 def horovodrun(tmp_path, monkeypatch):
     """A function that returns the components that horovodrun would give to hosts with these cards, by framework."""
