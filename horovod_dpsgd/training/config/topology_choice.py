@@ -36,6 +36,8 @@ several `ranks_per_learner`. Otherwise it takes the first row that applies. Adam
     Adam, all have one rank                a rank          matching      none, none
     any has one rank                       a rank          matching      none, none
     others                                 a rank          hierarchical  4, 4
+
+The two rows that begin without compression keep a "none" that the user has named.
 """
 
 import math
@@ -166,7 +168,7 @@ def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, A
         return choice
 
     if min(sizes) == 1:
-        if recipe.compression == "none":
+        if recipe.compression == "none" and not recipe.is_compression_named:
             return {"compression": "none"}  # until the link has been measured
         return {"topology": _between_ranks(recipe, node_of)}
 

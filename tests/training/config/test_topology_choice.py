@@ -91,6 +91,9 @@ def test_other_options_may_rule_the_choice_out(options, expected):
         ("ab", "--algo adpsgd", 32, PAIRS),
         ("ab", "--set mix_moments=true", 32, PAIRS),
         ("ab", "--set compression=16", 32, ("matching", 16, None)),
+        ("ab", "--set compression=none", 32, PAIRS),
+        ("abc", "--set compression=none", 32, PAIRS),
+        ("aab", "--set compression=none", 32, PAIRS),
         ("abc", "", "none", PAIRS),
         ("abc", "", 16, ("doubling", 16, None)),
         ("abc", "--set compression=16", 7, ("doubling", 16, None)),
@@ -105,6 +108,14 @@ def test_any_hosts_fit_their_compression_and_resume_with_it(tmp_path, hosts, opt
     command = f"--recipe fine-tune-resnet {options}"
     assert run_on(hosts, tmp_path, command, fits) == expected
     assert run_on(hosts, tmp_path, command, 256) == run_on(hosts, tmp_path, "", 256) == expected
+
+
+def test_single_ranks_keep_the_none_of_a_users_recipe_but_not_that_of_a_stored_one(tmp_path):
+    own = tmp_path / "own.yaml"
+    own.write_text((REPOSITORY / "benchmarks/cv/recipes/fine-tune-resnet.yaml").read_text() + "compression: none\n")
+    assert run_on("ab", tmp_path, f"--recipe {own}", 32) == PAIRS
+    (tmp_path / "next").mkdir()
+    assert run_on("ab", tmp_path / "next", f"--recipe {tmp_path}/config.yaml", 32) == ("matching", 32, None)
 
 
 @pytest.mark.parametrize("again", ["", "--recipe fine-tune-resnet"])
