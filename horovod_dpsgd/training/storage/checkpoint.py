@@ -17,7 +17,7 @@ import random
 import re
 import shutil
 from collections import Counter
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
@@ -257,12 +257,12 @@ def mean_model(manifest: Manifest, *others: Manifest) -> dict[str, torch.Tensor]
     if manifest.is_sharded:
         return _mean_of_shards(manifest)
     parts = (manifest, *others)
-    part_of = {rank: part for part in parts for rank in part.ranks_here()}
+    with_mean = _with_needed_mean(parts)
+    if with_mean:
+        return _read_mean(with_mean)
+    part_of = _part_of_each_rank(parts)
     ranks = sorted(part_of)
     if len(ranks) < manifest.learners:
-        for part in parts:
-            if (part.folder / MEAN).exists():
-                return _read_mean(part)
         say(
             f"warning: {manifest.folder} lacks the files of {manifest.hosts_beside(ranks)}, so this is the mean of "
             f"only {len(ranks)} of {manifest.learners} ranks. For the mean of all, copy those files into it"
@@ -270,6 +270,22 @@ def mean_model(manifest: Manifest, *others: Manifest) -> dict[str, torch.Tensor]
     states = (read(part_of[rank], rank, with_base=rank == ranks[0]) for rank in ranks)
     means, _ = state_means.of_states(state["algorithm"]["model"] for state in states)
     return state_means.nested(means)
+
+
+def ranks_in_mean(*parts: Manifest) -> int:
+    """Return how many ranks the `mean_model` of these parts of a checkpoint averages."""
+    return parts[0].learners if _with_needed_mean(parts) else len(_part_of_each_rank(parts))
+
+
+def _part_of_each_rank(parts: Sequence[Manifest]) -> dict[int, Manifest]:
+    return {rank: part for part in parts for rank in part.ranks_here()}
+
+
+def _with_needed_mean(parts: Sequence[Manifest]) -> Manifest | None:
+    """Return the part whose stored mean stands in for missing files, or None."""
+    if len(_part_of_each_rank(parts)) == parts[0].learners:
+        return None
+    return next((part for part in parts if (part.folder / MEAN).exists()), None)
 
 
 def _read_mean(manifest: Manifest) -> dict[str, torch.Tensor]:

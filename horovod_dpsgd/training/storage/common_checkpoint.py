@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training.storage.disks import Disks
+from horovod_dpsgd.training.storage.disks import Disks, source_among
 from horovod_dpsgd.training.storage.manifest import Manifest, file_name, folders
 
 Say = Callable[[str], None]
@@ -39,7 +39,7 @@ def find(folder: Path, disks: Disks, say: Say, may_average: bool = False) -> Man
         may_average: Whether the job may do without the files of a host, if no step is complete.
     """
     held = disks.by_keepers(partial(folders, folder))
-    source = next((keeper for keeper in held if held[keeper]), None)
+    source = source_among(held)
     if source is None:
         return None
     _check_same_run(folder, disks, source)

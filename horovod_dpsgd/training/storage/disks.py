@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -104,6 +104,11 @@ class Disks:
 
         results = learners.gather(learners.all_or_none(attempt, "using the run folder"))
         return {keeper: results[keeper] for keeper in self.keepers}
+
+
+def source_among(held: Mapping[int, object]) -> int | None:
+    """Return the first rank that has any checkpoint, given what each has. Its folder decides which run is meant."""
+    return next((rank for rank, checkpoints in held.items() if checkpoints), None)
 
 
 def _appears(path: Path) -> bool:

@@ -12,7 +12,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.training.storage import model_folder, run_folder
-from horovod_dpsgd.training.storage.disks import Disks
+from horovod_dpsgd.training.storage.disks import Disks, source_among
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 WEIGHTS = (".pt", ".bin", ".safetensors")  # such as a best model. No resume needs them
@@ -27,7 +27,7 @@ def stored_recipe(folder: Path, learners: Learners) -> str:
     with suppress(OSError, ValueError):  # it is reported when the recipe is read
         own = (folder / CONFIG).read_text(encoding="utf-8")
     have_checkpoints = learners.gather(bool(own) and run_folder.has_checkpoint(folder))
-    source = have_checkpoints.index(True) if any(have_checkpoints) else 0
+    source = source_among(dict(enumerate(have_checkpoints))) or 0
     text = str(learners.broadcast(own, source))
     return "" if text == own else text
 
@@ -40,7 +40,7 @@ def complete(folder: Path, disks: Disks) -> None:
     have_checkpoints = disks.by_keepers(partial(run_folder.has_checkpoint, folder))
     if all(have_checkpoints.values()):
         return
-    source = next((keeper for keeper in have_checkpoints if have_checkpoints[keeper]), None)
+    source = source_among(have_checkpoints)
     files = {}
     if source is not None:
         files = disks.by_keepers(lambda: _read(folder) if learners.rank == source else {})[source]

@@ -70,9 +70,7 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
     parts = _parts(places, step)
     manifest = parts[0]
     left_out = checkpoint.read(manifest, manifest.ranks_here()[0], with_base=False)["algorithm"].get("left_out", {})
-    ranks = len({rank for part in parts for rank in part.ranks_here()})
-    if any((part.folder / checkpoint.MEAN).exists() for part in parts):
-        ranks = manifest.learners
+    ranks = checkpoint.ranks_in_mean(*parts)
     whose = "the model" if manifest.learners == 1 else f"the mean model of {ranks} ranks"
     if ranks < manifest.learners:
         whose = f"the mean model of {ranks} of the {manifest.learners} ranks"
