@@ -7,6 +7,7 @@ from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.progress import say
 
 MANY_CHARACTERS = 5_000_000  # of a conversation, a prompt or a labelled text: more than a million tokens
+MAX_CONVERSATION = 20_000_000  # characters. Tokenizing more in one piece can take over 10 GB on each rank
 SAFE_DEPTH = 200  # of arrays and objects in JSON. How many more Python can parse depends on its version
 TOO_DEEP = f"the JSON is nested more than {SAFE_DEPTH} levels deep"
 STRING_OR_BRACKET = re.compile(r""""[^"\\]*(?:\\.[^"\\]*)*"?|[][{}]""")

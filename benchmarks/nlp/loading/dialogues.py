@@ -118,7 +118,7 @@ class Dialogues(Text):
             try:
                 others = {name: value for key, value in record.items() if (name := key.strip().lower()) not in read}
                 cells = [*values, *(others.get(name, "") for name in OPTIONAL)]
-                limits.warn_if_long(place, sum(len(str(cell)) for cell in cells))
+                self._check_size(place, sum(len(str(cell)) for cell in cells))
                 part = self._rendered(values, others)
             except Exception as error:  # a template is a program, and may raise anything
                 raise DataError(f"{place}: {error}") from error
@@ -160,6 +160,12 @@ class Dialogues(Text):
         except DataError:  # the template renders no answer to a plain question, so `predict` stops at none either
             return []
         return prompt_and_closing(part, self.tokenizer.backend_tokenizer)[1]
+
+    def _check_size(self, place: str, characters: int) -> None:
+        is_limited = self.data_version >= 3  # earlier runs resume with the data that they began with
+        if is_limited and characters > limits.MAX_CONVERSATION:
+            raise ValueError(f"it has {characters:,} characters, and the limit is {limits.MAX_CONVERSATION:,}")
+        limits.warn_if_long(place, characters)
 
     def _rendered(self, values: Sequence[Any], others: dict[str, Any]) -> Part:
         """Render the values in `columns`. The record's other columns are removed from `others` as they are used."""

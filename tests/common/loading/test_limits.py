@@ -1,12 +1,13 @@
-"""Very large input is read with a warning, and JSON that Python cannot parse is refused. Both name file and line."""
+"""Very large input is read with a warning, or refused beyond the stated limits. Both name its file and line."""
 
 import pytest
 from conftest import REPOSITORY, error_line
-from support.chats import chat_task
+from support.chats import COUNTING, chat_task
 from support.dialogues import write
 
 from benchmarks.common.loading import limits, tables
 from benchmarks.common.trained_model import Request
+from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.loading import labelled, messages
 from benchmarks.nlp.loading.texts import Text
@@ -49,6 +50,16 @@ def test_a_large_conversation_is_trained_on_and_named(tmp_path, monkeypatch, cap
     assert line.startswith(f"warning: {tmp_path}/a.jsonl, line 2 has ")
 
 
+def test_a_huge_conversation_is_refused_unless_the_run_began_with_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "MAX_CONVERSATION", 300)
+    recipe = chat_task(tmp_path, COUNTING).recipe
+    records = [{"messages": messages.exchange("a", answer)} for answer in ("b", "b" * 300)]
+    line = error_line(DataError, chat_task, tmp_path, records)
+    assert line.startswith(f"{tmp_path}/a.jsonl, line 2: ") and line.endswith("the limit is 300")
+    recipe.data_version = 2
+    assert ChatTask(recipe).samples == 1
+
+
 @pytest.mark.parametrize("is_predicted", [False, True])
 def test_a_large_text_is_read_and_named(tmp_path, capsys, is_predicted):
     sizes = (1, limits.MANY_CHARACTERS + 1)
@@ -63,4 +74,5 @@ def test_a_large_text_is_read_and_named(tmp_path, capsys, is_predicted):
 
 def test_the_manual_states_the_limits():
     section = (REPOSITORY / "docs/data.md").read_text().partition("## Limits of size")[2]
-    assert all(f"{limit:,} " in section for limit in (limits.MANY_CHARACTERS, limits.SAFE_DEPTH))
+    for limit in (limits.MANY_CHARACTERS, limits.MAX_CONVERSATION, limits.SAFE_DEPTH):
+        assert f"{limit:,} " in section
