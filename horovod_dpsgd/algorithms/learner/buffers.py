@@ -4,7 +4,7 @@ That is before a training pass, and on entering `averaged()`. Trainer and accele
 pass instead. Only buffers of the state dict are sent, and usually not BatchNorm's statistics.
 
 DDP also broadcasts before a step's first pass inside `no_sync()`. One rank may run such a pass alone, so that broadcast
-takes place in the step before it.
+takes place in the step before it. The buffers change only in the pass, since the script may read each rank's own first.
 """
 
 from collections.abc import Iterator
@@ -60,6 +60,7 @@ class BufferBroadcast:
         self._with_statistics = with_statistics
         self._is_due = True
         self._versions_at_step = self._versions()
+        self._received: dict[str, Tensor] = {}  # in the last step
         self._last_pass = gradients.last_pass  # that a broadcast has followed
 
     def before_forward(self) -> None:
@@ -68,16 +69,23 @@ class BufferBroadcast:
             return
         is_synchronized = getattr(self._around, "would_synchronize", True) and not self._gradients.is_paused
         may_be_alone = self._around is not None and not is_synchronized
-        if self._is_due and not (may_be_alone and self._versions() == self._versions_at_step):
+        if self._is_due and may_be_alone and self._versions() == self._versions_at_step:
+            for name, values in self._received.items():
+                self.module.get_buffer(name).data.copy_(values)
+        elif self._is_due:
             self._broadcast_if_all_do()
+        self._received = {}
         self._is_due = is_synchronized
 
     def before_step(self) -> None:
         """Broadcast for the next pass, which may be inside `no_sync()`."""
-        if self._around is not None and self._is_due:
-            self._broadcast_if_all_do()
-            self._is_due = True  # the script may yet change them on its first rank
-            self._versions_at_step = self._versions()
+        if self._around is None or not self._is_due:
+            return
+        self._versions_at_step = self._versions()
+        self._received = {}
+        if self._gradients.are_all_in(Phase.BUFFERS):
+            self._received = {name: buffer.clone() for name, buffer in self._common().items()}
+            self._send(self._received)
 
     def _versions(self) -> list[object]:
         """Return something that changes when the script writes to a buffer."""
@@ -103,18 +111,25 @@ class BufferBroadcast:
             self._broadcast_if_all_do()
 
     def _broadcast_if_all_do(self) -> None:
-        if self._gradients.synchronize(Phase.BUFFERS).phase == Phase.BUFFERS:
+        if self._gradients.are_all_in(Phase.BUFFERS):
             self.broadcast()
 
     def broadcast(self) -> None:
-        """Collective among the learner's ranks. A buffer that has another shape on some rank is left out."""
+        """Collective among the learner's ranks."""
         self._is_due = False
+        self._send(self._common())
+
+    def _common(self) -> dict[str, Tensor]:
+        """Return the buffers that have the same shape on all ranks. Collective."""
         buffers = shared_buffers(self.module, self._with_statistics)
         own_layout = {(name, buffer.shape, buffer.dtype) for name, buffer in buffers.items()}
         common = set.intersection(*self._gradients.ranks.gather(own_layout, "the broadcast of buffers"))
+        return {name: buffers[name].data for name, _, _ in sorted(common)}  # a graph may have saved the buffer
+
+    def _send(self, buffers: dict[str, Tensor]) -> None:
         by_dtype: dict[torch.dtype, list[Tensor]] = {}
-        for name, _, dtype in sorted(common):
-            by_dtype.setdefault(dtype, []).append(buffers[name].data)  # a graph may have saved the buffer
+        for buffer in buffers.values():
+            by_dtype.setdefault(buffer.dtype, []).append(buffer)
 
         group = self._gradients.group
         with group.in_sequence(self._gradients.wait) as finish:

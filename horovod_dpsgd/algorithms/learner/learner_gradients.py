@@ -36,11 +36,15 @@ Optimizer = torch.optim.Optimizer
 
 # The allocator reuses a buffer of this size, and so does MPI. A large one would be paged in again at every step
 HOST_BUCKET_BYTES = 2**23
+BACKWARD = "backward()"  # in stall messages
 
 
 class Phase(IntEnum):
     """The phases of a training step, in order."""
 
+    # A pass inside `paused` that reaches spared parameters. Some ranks may run more of these than others
+    PAUSED_FORWARD = -2
+    PAUSED_BACKWARD = -1
     FORWARD = 0
     BUFFERS = 1
     BACKWARD = 2
@@ -171,7 +175,7 @@ class LearnerGradients:
 
     @contextmanager
     def paused(self, spared: Iterable[Tensor] = ()) -> Iterator[None]:
-        """Inside the block a rank may run backward passes alone, unless they reach one of the `spared` parameters."""
+        """Inside the block a rank may run backward passes alone. One that all run averages the `spared` parameters."""
         ids = set(map(id, spared))
         with self._set_pause(True, ids & self._spared if self.is_paused else ids):
             yield
@@ -248,7 +252,7 @@ class LearnerGradients:
             self._in_buckets = set()
 
     def _are_all_in_forward(self) -> bool:
-        return not self.is_paused and self.synchronize(Phase.FORWARD).phase == Phase.FORWARD
+        return not self.is_paused and self.are_all_in(Phase.FORWARD)
 
     def _note_gradient(self, key: int, _gradient: Tensor) -> None:
         self._averaged.discard(key)
@@ -260,7 +264,11 @@ class LearnerGradients:
             current = backward.current_pass()
             if current != self.last_pass:
                 self.last_pass = current
-                backward.call_at_end(self._after_backward)
+                backward.call_at_end(self._end_backward)
+
+    def _end_backward(self) -> None:
+        with self.ranks.whereabouts.of_job.inside(BACKWARD):
+            self._after_backward()
 
     def _after_backward(self) -> None:
         """Average the gradients of a backward pass that DDP has not averaged."""
@@ -272,10 +280,12 @@ class LearnerGradients:
             if model.is_reducing:
                 self._averaged |= self._ddp[model]
                 model.is_reducing = backward.is_nested()
-        is_due = fresh and all(model.expects_mean for model in used)  # a nested pass may have left nothing
+        is_due = bool(fresh) and all(model.expects_mean for model in used)  # a nested pass may have left nothing
         if used and not backward.is_nested():
             for model in used:
                 model.expects_mean = False
+        if is_due and self.is_paused:
+            is_due = self.are_all_in(Phase.PAUSED_BACKWARD)
         if is_due and self._count_pass(fresh):
             local = self._unaveraged(self._parameters()) - self._consumed
             if self.is_paused:
@@ -329,6 +339,10 @@ class LearnerGradients:
             for model in self._ddp:
                 model.end_step()
         return status
+
+    def are_all_in(self, phase: Phase) -> bool:
+        """Wait until no rank is in an earlier phase, and return whether none is in a later one. Collective."""
+        return self.synchronize(phase).phase == phase
 
     def note_read(self, optimizer: Optimizer) -> bool:
         """Note that the script has read its gradients, and return whether their mean was still being put off.
