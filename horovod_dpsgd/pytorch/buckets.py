@@ -10,17 +10,20 @@ from typing import Any
 
 import torch
 from torch import Tensor, distributed, nn
+from torch.autograd.function import BackwardCFunction
 from torch.autograd.graph import Node, get_gradient_edge
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils._pytree import tree_leaves
 
 from horovod_dpsgd.pytorch import ddp, private
 
 # Before PyTorch 2.6 the constructor always writes to the parameters, which the graph has saved
 IS_SUPPORTED = "init_sync" in inspect.signature(DistributedDataParallel).parameters
+SPARSE_FLAGS = ("_saved_sparse", "_saved_sparse_grad")  # of the nodes of embeddings, and of `gather`
 
 
 def nodes_of(loss: Tensor) -> set[Node]:
-    """Return the nodes of its graph, or none if reentrant checkpointing hides a part of it."""
+    """Return the nodes of its graph, or none if it may give sparse gradients, or hides a part of itself."""
     nodes: set[Node] = set()
     pending = [loss.grad_fn]
     while pending:
@@ -28,9 +31,21 @@ def nodes_of(loss: Tensor) -> set[Node]:
         if node is not None and node not in nodes:
             nodes.add(node)
             pending.extend([following for following, _ in node.next_functions])
-    if any("Checkpoint" in kind.__name__ for kind in set(map(type, nodes))):
+    kinds = set(filter(_may_not_suit, set(map(type, nodes))))
+    if any(_is_unsuited(node) for node in nodes if type(node) in kinds):
         return set()
     return nodes
+
+
+def _may_not_suit(kind: type) -> bool:
+    return issubclass(kind, BackwardCFunction) or any(hasattr(kind, name) for name in SPARSE_FLAGS)
+
+
+def _is_unsuited(node: Any) -> bool:
+    """A function that keeps something to call, as checkpointing and reversible layers do, may run a nested pass."""
+    if not isinstance(node, BackwardCFunction):
+        return any(getattr(node, name, False) for name in SPARSE_FLAGS)
+    return "Checkpoint" in type(node).__name__ or any(map(callable, tree_leaves(vars(node))))
 
 
 class Buckets:
@@ -61,7 +76,7 @@ class Buckets:
             return nodes.issuperset(self._accumulators) and all(p.requires_grad for p in self.parameters)
         trainable = self._trainable()
         are_plain = all(type(p) is nn.Parameter for p in trainable) and len({p.device for p in trainable}) == 1
-        is_sparse = any(vars(each).get("sparse") is True for each in self._module.modules())
+        is_sparse = any(vars(each).get("sparse") is True for each in self._module.modules())  # also if it is compiled
         return IS_SUPPORTED and are_plain and not is_sparse and nodes.issuperset(_accumulators(trainable))
 
     def arm(self, loss: Tensor) -> None:
