@@ -15,7 +15,6 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import nn
 from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
-from torch.nn.parallel import DistributedDataParallel
 
 PREFIX = "module."  # of the keys in DDP's state dict
 
@@ -43,11 +42,8 @@ class Parts(NamedTuple):
     register_comm_hook: Callable[..., None] = _ignore
 
 
-# A model keeps its own attributes of these names
+# With the fields of `Parts`, these are DDP's attributes. A model's own ones of these names come first
 OF_DDP = {
-    "module": property(lambda model: model._dpsgd_parts.module),
-    "no_sync": property(lambda model: model._dpsgd_parts.no_sync),
-    "register_comm_hook": property(lambda model: model._dpsgd_parts.register_comm_hook),
     "require_backward_grad_sync": True,
     "require_forward_param_sync": True,
     "_set_static_graph": _ignore,
@@ -56,9 +52,11 @@ OF_DDP = {
 }
 
 
-@DistributedDataParallel.register
 class PreparedModel:
-    """The first base of a prepared model's class. `isinstance` takes it for DDP, so that libraries unwrap it."""
+    """The first base of a prepared model's class.
+
+    It is no instance of DDP, whose names begin with "module.". torch.distributed.checkpoint and scripts rely on that.
+    """
 
     _dpsgd_parts: Parts
 
@@ -69,8 +67,30 @@ class PreparedModel:
         """`type(model)(...)` makes an ordinary model."""
         return cls.__bases__[-1](*args, **kwargs)
 
+    @property
+    def __class__(self) -> Any:
+        return type(self)  # torch.compile insists on that
+
+    @__class__.setter
+    def __class__(self, kind: Any) -> None:
+        """Change the class of the model too, unless the new one is derived from this object's."""
+        if not issubclass(kind, PreparedModel):
+            self._dpsgd_parts.placed.__class__ = kind
+            kind = _derived(kind)
+        vars(object)["__class__"].__set__(self, kind)
+
+    def __getattr__(self, name: str) -> Any:
+        try:
+            return super().__getattr__(name)  # type: ignore[misc]
+        except AttributeError:
+            if name in ("module", "no_sync", "register_comm_hook"):
+                return getattr(self._dpsgd_parts, name)
+            if name in OF_DDP:
+                return OF_DDP[name]
+            raise
+
     def named_modules(self, *args: Any, **kwargs: Any) -> Any:
-        """A search for DDP among a model's modules must not find this one."""
+        """A search by type among a model's modules must find the model itself."""
         return self._dpsgd_parts.placed.named_modules(*args, **kwargs)
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
@@ -106,19 +126,19 @@ class PreparedModel:
 
 
 @functools.cache
-def _derived(kind: type, names: tuple[str, ...]) -> type:
+def _derived(kind: type) -> type:
     attributes = {"__slots__": ("_dpsgd_parts",), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    return type(kind.__name__, (PreparedModel, kind), attributes | {name: OF_DDP[name] for name in names})
+    return type(kind.__name__, (PreparedModel, kind), attributes)
 
 
 def wrap(parts: Parts) -> nn.Module:
-    """Return a `PreparedModel`. TorchScript, and a model that has a `module` of its own, stay as they are."""
+    """Return a `PreparedModel`. Graphs, and a model that has a `module` of its own, stay as they are."""
     is_script = isinstance(parts.module, getattr(torch.jit, "ScriptModule", ()))  # PyTorch is removing it
-    if is_script or hasattr(parts.module, "module"):
+    is_graph = isinstance(parts.module, torch.fx.GraphModule)  # which keeps its code in its class
+    if is_script or is_graph or hasattr(parts.module, "module"):
         return parts.placed
-    names = tuple(name for name in OF_DDP if not hasattr(parts.module, name))
     kind: type = type(parts.placed)
-    prepared: nn.Module = object.__new__(_derived(kind, names))
+    prepared: nn.Module = object.__new__(_derived(kind))
     object.__setattr__(prepared, "__dict__", parts.placed.__dict__)
     object.__setattr__(prepared, "_dpsgd_parts", parts)
     return prepared
