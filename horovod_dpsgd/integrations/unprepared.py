@@ -1,7 +1,11 @@
-"""Refuse a script that trains a prepared model without a prepared optimizer, since learners would never exchange it."""
+"""Notice a script that trains a prepared model without a prepared optimizer, since learners would never exchange it.
+
+That gets a warning, because it may be a search for the learning rate, or a head that each rank keeps. It is refused
+only if it goes on for long, and no prepared optimizer has taken a step.
+"""
 
 import functools
-from typing import Any, NoReturn
+from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
@@ -13,11 +17,13 @@ from horovod_dpsgd.pytorch import ddp, never_compiled
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script.state.frozen_weights import is_plain
-from horovod_dpsgd.script.step.participant import Participant, open_in
-from horovod_dpsgd.script.warnings import listed
+from horovod_dpsgd.script.step.participant import Participant, has_any_stepped, open_in
+from horovod_dpsgd.script.warnings import listed, log
+from horovod_dpsgd.system.once import Once
 
+MOST_STEPS = 1000  # of a plain optimizer, before the first step of a prepared one
 REMEDY = (
-    "so nothing would average them. Write `optimizer = accelerator.prepare(optimizer)`, and step the optimizer that it "
+    "so nothing averages them. Write `optimizer = accelerator.prepare(optimizer)`, and step the optimizer that it "
     "returns. After free_memory(), prepare the model again too. Keep parameters that each rank should train for itself "
     "out of the prepared models"
 )
@@ -32,10 +38,12 @@ class _Watched:
 
 
 _watched = WeakKeyDictionary[Any, _Watched]()
+_steps = WeakKeyDictionary[torch.optim.Optimizer, int]()  # of the plain optimizers that update a watched module
+_warn_once = Once(log.warning)
 
 
 def watch(accelerator: Any, module: nn.Module) -> None:
-    """From now on, raise RuntimeError if a plain optimizer updates this module."""
+    """From now on, notice if a plain optimizer updates this module."""
     _hook_all_optimizers()
     watched = _watched.setdefault(accelerator, _Watched())
     watched.modules.add(module)
@@ -71,8 +79,13 @@ def _check_step(optimizer: torch.optim.Optimizer, *_arguments: Any) -> None:
     for module in modules:
         shared = stepped - ddp.ignored(module)
         names += [name for name, p in module.named_parameters() if id(p) in shared]
-    if names and not is_called_by_dcp():
-        _refuse(f"this {type(optimizer).__name__} updates {listed(names)}, but was not prepared")
+    if not names or is_called_by_dcp():
+        return
+    message = f"this {type(optimizer).__name__} updates {listed(names)}, but was not prepared, {REMEDY}"
+    _steps[optimizer] = _steps.get(optimizer, 0) + 1
+    if _steps[optimizer] > MOST_STEPS and not has_any_stepped():
+        raise RuntimeError(message)
+    _warn_once("%s", message, subject=message)
 
 
 def check_backward(accelerator: Any) -> None:
@@ -92,8 +105,4 @@ def check_backward(accelerator: Any) -> None:
     else:
         name, weights, before = watched.sample
         if fingerprint(weights) != before:
-            _refuse(f"the script updates weights such as {name} without a prepared optimizer")
-
-
-def _refuse(problem: str) -> NoReturn:
-    raise RuntimeError(f"{problem}, {REMEDY}")
+            _warn_once("the script changes weights such as %s without a prepared optimizer, %s", name, REMEDY)

@@ -111,7 +111,7 @@ class Participant:
         self._joined_at = 0  # the step of the last join
         self._thread = threading.current_thread()  # the training thread
         open_in[job].append(self)
-        algorithm.learners.whereabouts.of_job.inspect_script = partial(_inspect_script, job)
+        algorithm.learners.whereabouts.of_job.inspect_script = partial(inspect_script, job)
         self.note_new_exchange()
 
     # Publishing the weights. The earlier that happens, the more of the transfer overlaps with the computation.
@@ -509,6 +509,11 @@ def of_model(model: nn.Module, job: Group) -> list[Participant]:
     ]
 
 
+def has_any_stepped() -> bool:
+    """Return whether any wrapped optimizer of this process has begun a step."""
+    return any(_steps_in.values())
+
+
 def answer_peers(job: Group, is_waiting: bool = True) -> None:
     """Answer learners that have no batches, or ask about a step. Each waits in the mailbox of one optimizer."""
     interrupts.deliver()
@@ -518,7 +523,7 @@ def answer_peers(job: Group, is_waiting: bool = True) -> None:
             participant.skips.answer_peers()
 
 
-def _inspect_script(job: Group) -> Script:
+def inspect_script(job: Group) -> Script:
     """Return how far this process's script has come, for learners that wait for it."""
     collectives = process_groups.collectives_of_all_ranks()
     participants = open_in[job].copy()  # another thread calls this
