@@ -24,14 +24,14 @@ import accelerate
 import torch
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils import DistributedType
+from accelerate.utils import DistributedType, is_compiled_module
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import SequentialSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.integrations import process_group, unprepared, warn_if_older
+from horovod_dpsgd.integrations import callers, process_group, unprepared, warn_if_older
 from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
@@ -86,6 +86,7 @@ class DecentralizedAccelerator(Accelerator):
         if options.get("own_parameters") is not None:
             raise ValueError("accelerate takes no own_parameters: keep a rank's own parameters out of prepared models")
         warn_if_older(accelerate, "1.10")
+        callers.start()
         self.options = options
         self.mean = Mean()
         self._shared = SharedModels(options, self.mean)
@@ -179,14 +180,14 @@ class DecentralizedAccelerator(Accelerator):
     def prepare_model(
         self, model: nn.Module, device_placement: bool | None = None, evaluation_mode: bool = False
     ) -> nn.Module:
-        """As in `Accelerator`, with DistributedDataParallel over the ranks of a learner. Collective."""
+        """As in `Accelerator`, with DistributedDataParallel over the ranks of a learner if all ranks call it."""
         module = without_wrapper(model)
         placed = super().prepare_model(module, device_placement, evaluation_mode=True)  # which leaves out only DDP
         has_own_ddp = any(isinstance(each, DistributedDataParallel) for each in module.modules())
         if evaluation_mode or has_own_ddp:
             return placed if model is module else model
         prepared = self._shared.add(module, placed, self.ddp_handler)
-        if self._shared.is_one_learner:
+        if self._shared.averages_over_job(module):
             unprepared.forget(module)
         else:
             unprepared.watch(self, module)
@@ -194,7 +195,10 @@ class DecentralizedAccelerator(Accelerator):
 
     def unwrap_model(self, model: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
         """As in `Accelerator`."""
-        return super().unwrap_model(without_wrapper(model, keeps_compiled=True), *args, **kwargs)
+        model = without_wrapper(model, keeps_compiled=True)
+        if is_compiled_module(model):  # accelerate takes DDP out of it in the same way
+            model._orig_mod = without_wrapper(model.get_submodule("_orig_mod"), keeps_compiled=True)
+        return super().unwrap_model(model, *args, **kwargs)
 
     def prepare_optimizer(
         self, optimizer: torch.optim.Optimizer, device_placement: bool | None = None
@@ -222,7 +226,6 @@ class DecentralizedAccelerator(Accelerator):
             wrapped._run.before_training.append(partial(register_checkpointed, self, wrapped, with_models))
         wrapped.register_state(*filter(None, [self.scaler]))
         self.mean.optimizers.append(wrapped)
-        self._saves.connect(wrapped)
         prepared = super().prepare_optimizer(wrapped, device_placement=False)
         prepared.__class__ = PreparedOptimizer
         return prepared
@@ -299,6 +302,7 @@ class DecentralizedAccelerator(Accelerator):
                 for path in Path(folder).glob("learner_*.pt"):
                     if path.stem.removeprefix("learner_").isdigit():
                         path.unlink()
+        self._saves.wait_for_files(self._shared.job, "save_state()")
         return folder
 
     def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:

@@ -3,9 +3,15 @@
 A model starts from rank 0's weights. Its gradients are averaged and its buffers broadcast in every backward pass,
 whichever optimizer holds it. DDP's buckets do that during `accelerator.backward`. Passes that they cannot take, such as
 those with unused parameters, are averaged when they end.
+
+A model that only some ranks prepare, or whose shapes differ between them, stays each rank's own.
 """
 
+import sys
+import traceback
 import weakref
+import zlib
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
@@ -16,9 +22,9 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import broadcast_parameters
 from horovod_dpsgd.algorithms.learner.buffers import BufferBroadcast, shared_buffers
-from horovod_dpsgd.algorithms.learner.learner_gradients import LearnerGradients, Phase
+from horovod_dpsgd.algorithms.learner.learner_gradients import BACKWARD, LearnerGradients, Phase
 from horovod_dpsgd.algorithms.learner.multi_rank import gradients_of_learner
-from horovod_dpsgd.integrations import prepared_model
+from horovod_dpsgd.integrations import callers, prepared_model
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.connecting import connect_any
@@ -28,10 +34,10 @@ from horovod_dpsgd.pytorch.buckets import Buckets, nodes_of
 from horovod_dpsgd.pytorch.tensors import is_wrapper, is_writable
 from horovod_dpsgd.script import choice
 from horovod_dpsgd.script.state.state_sync import start_from_mean
-from horovod_dpsgd.script.step.participant import of_model
+from horovod_dpsgd.script.step.participant import of_model, open_in
 from horovod_dpsgd.system import processes
 
-BACKWARD = "backward()"  # in stall messages
+PREPARE = "prepare()"  # in stall messages
 BUCKET_OPTIONS = ("bucket_cap_mb", "gradient_as_bucket_view")  # of DistributedDataParallelKwargs
 
 
@@ -69,32 +75,42 @@ class SharedModels:
         self._options = options
         self._mean = mean
         self._is_ssgd = False
+        self._prepared_at = Counter[str]()
 
     @cached_property
-    def _job(self) -> Learners:
+    def job(self) -> Learners:
         return replace(connect_any(), stall_timeout=self._options.get("stall_timeout", STALL_TIMEOUT))
 
     @property
     def is_one_learner(self) -> bool:
         """Whether all ranks of the job average their gradients in each backward pass."""
-        if processes.is_elastic() or (self._is_ssgd and self._job.size > 1):
+        if processes.is_elastic() or (self._is_ssgd and self.job.size > 1):
             return False
-        return len(subgroups.members(self._job.node_of, self._options.get("ranks_per_learner"))) == 1
+        return len(self._members) == 1
+
+    @property
+    def _members(self) -> list[list[int]]:
+        return subgroups.members(self.job.node_of, self._options.get("ranks_per_learner"))
+
+    def averages_over_job(self, module: nn.Module) -> bool:
+        """Return whether any optimizer may train this prepared module."""
+        return self.is_one_learner and (self.job.size == 1 or module in _shared)
 
     def add(self, module: nn.Module, placed: nn.Module, handler: Any) -> nn.Module:
-        """Return the prepared model. Collective, unless it is frozen or the job is elastic.
+        """Return the prepared model. Unless it is frozen or the job is elastic, wait to see whether all prepare it.
 
         Args:
             module: The script's model.
             placed: What accelerate has made of it, without DDP.
             handler: The script's `DistributedDataParallelKwargs`, or None.
         """
-        job = self._job
+        job = self.job
         trainable = [p for p in module.parameters() if p.requires_grad]
         if job.size == 1 or processes.is_elastic() or not trainable:  # accelerate does not wrap these either
             return placed
-        if module not in _shared or _shared[module].owner() is not self:
-            with job.inside("prepare()"):
+        is_new = module not in _shared or _shared[module].owner() is not self
+        if is_new and self._do_all_prepare(module):
+            with job.inside(PREPARE):
                 self._share(module, trainable[0], handler)
         register_comm_hook = partial(self._register_comm_hook, _shared.get(module))
         parts = prepared_model.Parts(placed, module, partial(self.no_sync, module), register_comm_hook)
@@ -102,8 +118,28 @@ class SharedModels:
             handler.register_comm_hook(parts)
         return prepared_model.wrap(parts)
 
+    def _do_all_prepare(self, module: nn.Module) -> bool:
+        """Return whether all ranks prepare a module of the same shapes, in the same line of the script."""
+        job = self.job
+        is_lazy = any(map(nn.parameter.is_lazy, [*module.parameters(), *module.buffers()]))
+        is_asynchronous = any(each.algorithm.asynchronous for each in open_in[job.group])  # nobody can tell then
+        if is_lazy or is_asynchronous:
+            return False
+        lines = [line for _, line in traceback.walk_stack(sys._getframe())]
+        record = job.whereabouts.record()
+        # Under `main_process_first` the ranks come to the same line one after the other
+        site = f"{lines} {record.collectives} {record.script.collectives}"
+        self._prepared_at[site] += 1  # one line may prepare several models
+        call = callers.Call(PREPARE, f"{site} {self._prepared_at[site]}")
+        (own_ranks,) = (ranks for ranks in self._members if job.rank in ranks)
+        if not callers.of(job).are_all(job, call, own_ranks):
+            return False
+        layout = [(name, t.shape, t.dtype, t.requires_grad) for name, t in _to_broadcast(module).items()]
+        with job.inside(PREPARE):
+            return len(set(job.gather(zlib.crc32(repr(layout).encode())))) == 1
+
     def _share(self, module: nn.Module, parameter: Tensor, handler: Any) -> None:
-        job = self._job
+        job = self.job
         _remove_dropped(job, module)
         self._is_ssgd = choice.wants_ssgd(job)  # its optimizer averages the gradients
         members = choice.choose_members(job, self._options.get("ranks_per_learner"))
@@ -166,7 +202,7 @@ class SharedModels:
         broadcasts |= {each.module: each.buffers for each in own if each.buffers}
         with ExitStack() as stack:
             if own:
-                stack.enter_context(self._job.inside(BACKWARD))
+                stack.enter_context(self.job.inside(BACKWARD))
             for buffers in broadcasts.values():
                 stack.enter_context(buffers.after_backward())
             chosen = _choose_buckets(own, loss) if is_plain and not devices.is_capturing() else []
@@ -189,7 +225,8 @@ def _choose_buckets(models: list[_Shared], loss: Tensor) -> list[Buckets]:
     if not chosen:
         return []
     gradients = models[0].gradients
-    if gradients.synchronize(Phase.FORWARD).phase != Phase.FORWARD:  # another rank has begun its pass without them
+    phase = Phase.PAUSED_FORWARD if gradients.is_paused else Phase.FORWARD
+    if not gradients.are_all_in(phase):  # another rank has begun its pass without them
         return []
     if len(models) > 1:
         chosen = set.intersection(*gradients.ranks.gather(chosen, BACKWARD))
@@ -200,10 +237,14 @@ def _broadcast(module: nn.Module, job: Learners) -> None:
     """Give all ranks the weights and buffers of rank 0, unless they have trained the module together. Collective."""
     if of_model(module, job.group) or start_from_mean(module, job):
         return
+    broadcast_parameters(_to_broadcast(module), job)
+
+
+def _to_broadcast(module: nn.Module) -> dict[str, Tensor]:
     ignored = ddp.ignored(module)
     named = [*module.named_parameters(), *module.named_buffers()]
-    plain = {name: t for name, t in named if not (nn.parameter.is_lazy(t) or t.is_meta or is_wrapper(t))}
-    broadcast_parameters({name: t for name, t in plain.items() if id(t) not in ignored and is_writable(t)}, job)
+    plain = {name: t for name, t in named if not (t.is_meta or is_wrapper(t))}
+    return {name: t for name, t in plain.items() if id(t) not in ignored and is_writable(t)}
 
 
 def _remove_dropped(job: Learners, replaced: nn.Module) -> None:

@@ -21,7 +21,7 @@ from torch import Tensor
 from transformers import Trainer, TrainerCallback
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.integrations import process_group, warn_if_older
+from horovod_dpsgd.integrations import callers, process_group, warn_if_older
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 from horovod_dpsgd.integrations.elastic.trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
@@ -50,6 +50,7 @@ def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]
     if processes.is_elastic() and GATHER_REWARDS & {base.__name__ for base in trainer.__mro__}:
         _require_single_rank(trainer.__name__)
     process_group.imitate_torchrun()
+    callers.start()  # one rank alone may create a trainer
     bases = (_Decentralized, ElasticTrainer, trainer) if processes.is_elastic() else (_Decentralized, trainer)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))
 

@@ -67,12 +67,17 @@ class Script(NamedTuple):
 
 
 class Record(NamedTuple):
-    """The call in which a rank has long been waiting, or "", and how many collective calls and steps it began."""
+    """The call in which a rank has long been waiting, or "", and how many collective calls and steps it began.
+
+    Attributes:
+        call_in_subgroup: Like `call`, if it waits among only some of the job's ranks.
+    """
 
     script: Script
     call: str
     collectives: int
     steps: int
+    call_in_subgroup: str = ""
 
 
 class Whereabouts:
@@ -109,6 +114,7 @@ class Whereabouts:
         self._busy_notice = ""
         self._calls: list[str] = []  # the calls that this rank is in, the outermost first
         self._waits_in = ""
+        self._waiting_subgroup = self  # in which this rank has last waited for long
         self._told: Record | None = None
         self._records: dict[int, Record] = {}  # of the others, by rank. It is replaced, so reading needs no lock
         self._next_listening = self._next_check = 0.0
@@ -185,6 +191,7 @@ class Whereabouts:
                     self._check_order()
             elif time.perf_counter() >= tell_at:
                 self._waits_in = self._call
+                job._waiting_subgroup = self
                 self._tell_record()
             return False
 
@@ -339,7 +346,7 @@ class Whereabouts:
     def record(self) -> Record:
         script = self.of_job.inspect_script()  # first: the script may be running, and must not seem to lack a step
         script = script._replace(skip=self.of_job.noted_skip or script.skip)
-        return Record(script, self._waits_in, self.collectives, self.steps)
+        return Record(script, self._waits_in, self.collectives, self.steps, self._waiting_subgroup._waits_in)
 
     def _tell_record(self) -> None:
         with self._lock:

@@ -2,8 +2,8 @@
 
 import copy
 import io
+import time
 import weakref
-from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -11,11 +11,12 @@ import torch
 from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
+from torch.distributed.checkpoint.state_dict import get_model_state_dict
 from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.learner import learner_gradients
+from horovod_dpsgd.integrations import unprepared
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 from horovod_dpsgd.job import whereabouts
 from horovod_dpsgd.pytorch import buckets
@@ -135,16 +136,87 @@ def check_a_single_learner_resumes_from_the_main_process(options, folder):
     torch.testing.assert_close(denoising(options, folder, False), denoising(options, folder, True), rtol=0, atol=0)
 
 
+class Recomputed(torch.autograd.Function):
+    """Runs a nested backward pass, as reversible layers do."""
+
+    @staticmethod
+    def forward(context, rows, layer):
+        context.layer = layer
+        context.rows = rows.detach().requires_grad_()
+        return layer(rows)
+
+    @staticmethod
+    @torch.enable_grad()
+    def backward(context, gradient):
+        context.layer(context.rows).backward(gradient)
+        return context.rows.grad, None
+
+
+def check_models_that_are_not_shared(options):
+    """Only some ranks prepare them, or they differ. The trained model, whose shapes are the same, is still shared."""
+    accelerator = start(options)
+    torch.manual_seed(dpsgd.rank())
+    with accelerator.main_process_first():
+        teacher = accelerator.prepare(network())
+    assert distinct(teacher.parameters()) == 2
+    for differing in nn.Linear(4, 4 + dpsgd.rank()), nn.LazyLinear(4), torch.fx.symbolic_trace(nn.Linear(4, 4)):
+        assert copy.deepcopy(accelerator.prepare(differing))(batch(0)).requires_grad
+    if dpsgd.rank() == 0:
+        accelerator.prepare(network())
+    model = accelerator.prepare(network())
+    assert distinct(model.parameters()) == 1
+    if dpsgd.rank() == 0:
+        accelerator.prepare(network())
+    model(batch(0)).square().sum().backward()
+    assert distinct(p.grad for p in model.parameters()) == 1
+    accelerator.free_memory()
+
+
+def check_unequal_numbers_of_passes_inside_no_sync(options):
+    accelerator = start(options)
+    both = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
+    first, _, optimizer = accelerator.prepare(*both, adamw(both))
+    for step in range(1 + dpsgd.rank()):
+        with accelerator.no_sync(first):
+            accelerator.backward(both(batch(step)).sum())
+    accelerator.backward(both(batch(2)).sum())
+    assert both[1].bias.grad.unique() == 8 * 2.5
+    optimizer.step()
+    assert distinct(both.parameters()) == 1
+    accelerator.free_memory()
+
+
+def check_a_checkpoint_is_complete_when_save_state_returns(options, folder):
+    script = Denoising(options)
+    if dpsgd.rank() > 0:
+        script.accelerator.register_save_state_pre_hook(lambda *_: time.sleep(0.3))
+    script.accelerator.save_state(folder)
+    assert (folder / "random_states_1.pkl").exists()
+    script.accelerator.free_memory()
+
+
+def check_the_mean_is_saved_after_unequal_steps(options):
+    script = Denoising(options | {"compression": "none"})
+    script.train(range(STEPS))
+    script.accelerator.backward(script.model(batch(0)).sum())
+    with mock.patch.object(whereabouts, "TELL_AFTER", 60):  # a busy machine must not look stuck
+        if dpsgd.rank() < 2:
+            script.optimizer.step()
+        assert distinct([script.accelerator.get_state_dict(script.model)["0.weight"]]) == 1
+    if dpsgd.rank() >= 2:
+        script.optimizer.step()
+    script.accelerator.free_memory()
+
+
 def check_scripts_for_the_model_without_a_wrapper(options):
     accelerator = start(options)
     module = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4))
     model, optimizer = accelerator.prepare(module, adamw(module))
-    assert isinstance(model, DistributedDataParallel)
     assert isinstance(model, nn.Sequential)
     assert model.train().module is accelerator.unwrap_model(model) is module
     model.temperature = 2
     assert module.temperature == 2
-    assert model.state_dict().keys() == module.state_dict().keys()
+    assert model.state_dict().keys() == get_model_state_dict(model).keys() == module.state_dict().keys()
     model.load_state_dict({f"module.{name}": torch.ones_like(t) / 4 for name, t in model.state_dict().items()})
     assert module[1].bias.unique() == 0.25
     assert copy.deepcopy(model).module is not module
@@ -152,13 +224,22 @@ def check_scripts_for_the_model_without_a_wrapper(options):
     torch.save(model, file)
     assert type(torch.load(io.BytesIO(file.getvalue()), weights_only=False)) is nn.Sequential
     assert type(type(model)(nn.Tanh())) is nn.Sequential
+    assert accelerator.unwrap_model(torch.compile(model, backend="eager"), keep_torch_compile=False) is module
+    patched = copy.deepcopy(model)
+    patched.__class__ = type("Patched", (nn.Sequential,), {"is_patched": True})
+    assert patched.is_patched is patched.module.is_patched
+    patched.no_sync = None
 
     def penalized(rows):
         return checkpoint(model, rows.requires_grad_(), use_reentrant=True) + sum(p.sum() for p in model.parameters())
 
+    def with_sparse_gradient(rows):
+        return model[1](nn.functional.embedding(torch.arange(4), module[0].weight, sparse=True) + module[0].bias)
+
     # Plain DDP fails with all but the first. Each says whether DDP's buckets can take the pass
     passes = [(model, True), (model[0], False), (model if dpsgd.rank() else model[1], False), (penalized, False)]
     passes.append((lambda rows: model[1](model[0](rows)), True))
+    passes += [(lambda rows: Recomputed.apply(model(rows), model), False), (with_sparse_gradient, False)]
     for step, (forward, suits_buckets) in enumerate(passes):
         if dpsgd.rank() == 0:
             model(batch(step))
@@ -167,6 +248,8 @@ def check_scripts_for_the_model_without_a_wrapper(options):
         with mock.patch.object(learner_gradients, "average_gradients", wraps=average) as after_pass:
             accelerator.backward(forward(batch(step)).square().sum())
         assert after_pass.called != (suits_buckets and buckets.IS_SUPPORTED)
+        if forward is with_sparse_gradient:  # for AdamW
+            module[0].weight.grad = module[0].weight.grad.to_dense()
         assert distinct(p.grad for p in model.parameters() if p.grad is not None) == 1
         optimizer.step()
         optimizer.zero_grad()
@@ -187,8 +270,9 @@ def check_a_model_is_prepared_again_after_free_memory(options):
     model = accelerator.prepare(nn.Linear(4, 4))
     optimizer = adamw(model)
     accelerator.free_memory()
-    with pytest.raises(RuntimeError, match="prepare the model again"):
+    with mock.patch.object(unprepared, "_warn_once") as warn:
         optimizer.step()
+    assert "prepare the model again" in str(warn.call_args)
     model = accelerator.prepare(model)
     accelerator.backward(model(batch(0)).square().sum())
     optimizer.step()
@@ -229,7 +313,8 @@ def check_all_learners_resume_from_the_main_process(options, folder):
     resumed.accelerator.free_memory()
 
 
-def check_gradients_that_nobody_averages_are_refused(options):
+def check_gradients_that_nobody_averages_are_reported(options):
+    """A search for the learning rate looks the same, so only a long training without any exchange is refused."""
     for way in ("plain", "inside", "by hand", "ignored"):
         accelerator = start(options)
         module = nn.Linear(4, 4)
@@ -240,10 +325,16 @@ def check_gradients_that_nobody_averages_are_refused(options):
         if way == "inside":
             accelerator.prepare(optimizer)
         accelerator.backward(model(batch(0)).sum())
-        with nullcontext() if way == "ignored" else pytest.raises(RuntimeError, match=r"prepare\(optimizer\)"):
+        with mock.patch.object(unprepared, "_warn_once") as warn:
             if way == "by hand":
                 module.weight.data -= module.weight.grad
             else:
                 optimizer.step()
             accelerator.backward(model(batch(1)).sum())
+        assert ("prepare(optimizer)" in str(warn.call_args)) == (way != "ignored")
+        if way == "plain":
+            with mock.patch.object(unprepared, "MOST_STEPS", 1):
+                optimizer.step()  # earlier scripts have exchanged weights
+                with mock.patch.object(unprepared, "has_any_stepped", bool), pytest.raises(RuntimeError):
+                    optimizer.step()
         accelerator.free_memory()

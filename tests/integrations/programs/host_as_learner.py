@@ -131,6 +131,13 @@ def check_buffers_that_change_between_steps():
     optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, **OPTIONS)
     model(batches(0)[0]).backward()
     optimizer.step()
+    centers = dpsgd.init().gather(model.module.center.tolist())
+    assert centers[0] != centers[1]  # the script may sum up what each rank has counted
+    with model.no_sync(), mock.patch.object(model.module, "forward"):
+        model(None)
+    assert model.module.center.tolist() == centers[0]
+    model(batches(1)[0]).backward()
+    optimizer.step()
     model.module.center.fill_(RANK)
     with model.no_sync():
         model(torch.zeros(1, 8))
@@ -587,6 +594,8 @@ if KIND == "horovod":
     hvd.init()
 else:
     distributed.init_process_group("gloo")
+if (KIND, HOSTS) == ("accelerate", 1):  # before any script saves on the main process alone
+    accelerate_scripts.check_a_checkpoint_is_complete_when_save_state_returns(OPTIONS, Path("complete"))
 for number, script in enumerate(SCRIPTS[KIND] if IS_LONG or HOSTS == 1 else SCRIPTS[KIND][:1]):
     converted = outcome(script, OPTIONS, Path(f"converted-{number}"))
     if HOSTS == 1:
@@ -619,10 +628,13 @@ if (KIND, HOSTS) == ("accelerate", 1):
     accelerate_scripts.check_a_single_learner_resumes_from_the_main_process(OPTIONS, Path("alone"))
     accelerate_scripts.check_scripts_for_the_model_without_a_wrapper(OPTIONS)
     accelerate_scripts.check_a_model_is_prepared_again_after_free_memory(OPTIONS)
+    accelerate_scripts.check_models_that_are_not_shared(OPTIONS)
+    accelerate_scripts.check_unequal_numbers_of_passes_inside_no_sync(OPTIONS)
 if (KIND, HOSTS) == ("trainer", 2):
     as_of_0_10_0(Path(f"converted-0/checkpoint-{SAVED}"))
     outcome(trainer, OPTIONS, Path("converted-0"), resumes=True)  # which checks in each step that the ranks agree
+    accelerate_scripts.check_the_mean_is_saved_after_unequal_steps(OPTIONS)
     accelerate_scripts.check_all_learners_resume_from_the_main_process(OPTIONS, Path("alone"))
-    accelerate_scripts.check_gradients_that_nobody_averages_are_refused(OPTIONS)
+    accelerate_scripts.check_gradients_that_nobody_averages_are_reported(OPTIONS)
 dpsgd.init().barrier()
 print("all agree")

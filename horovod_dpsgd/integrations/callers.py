@@ -1,0 +1,203 @@
+"""Find out whether all ranks of a fixed group make a call, or only some, as under `if accelerator.is_main_process`.
+
+Rank 0 waits until all have made the same call, or until one has gone on without it: to a later step, to a collective
+call, or to its end. No time limit decides that, so a slow rank is never left out.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Container, Iterable
+from functools import partial
+from typing import NamedTuple
+
+from torch import distributed
+
+from horovod_dpsgd.algorithms.learner.learner_gradients import BACKWARD
+from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.job.groups import Group
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.whereabouts import Record
+from horovod_dpsgd.script.step.participant import inspect_script, open_in
+from horovod_dpsgd.script.step.step_reports import READ_EVERY
+from horovod_dpsgd.system import processes
+
+OUTDATED = 2.0  # seconds for which a rank may still seem to wait in a backward pass that has ended
+
+
+class Call(NamedTuple):
+    """A call in the script.
+
+    Attributes:
+        name: For messages.
+        detail: Tells apart calls of one name. Such a call gives way to one without it, which has more to lose.
+    """
+
+    name: str
+    detail: str = ""
+
+
+class Place(NamedTuple):
+    """A call, and the collective calls and steps before it. A rank that has skipped a step counts fewer."""
+
+    call: Call
+    collectives: int
+    steps: int
+
+
+class Callers:
+    """Tells the ranks of a job who else makes a call. Creating one is collective."""
+
+    def __init__(self, job: Learners) -> None:
+        self._mailbox = job.group.mailbox()
+        self._others = [0] if job.rank else range(1, job.size)  # that this rank talks to
+        self._waiting: dict[int, Place] = {}  # on rank 0: the ranks that wait for its answer
+        self._answers: dict[Place, bool] = {}  # on the others
+        self._has_one_ended = False
+        self._missed: set[Call] = set()  # that have lacked some rank before
+        if not job.group.uses_mpi:  # there the end is a collective call
+            processes.at_orderly_exit(lambda: self._send(None, False, self._others))
+        _answer_without_optimizers(job)
+
+    def are_all(self, job: Learners, call: Call, of_learner: Container[int]) -> bool:
+        """Return whether all ranks make this call.
+
+        Args:
+            of_learner: The ranks of this learner.
+        """
+        place = _place(job, call)
+        wait = partial(self._wait, job, call, of_learner)
+        if job.rank > 0:
+            self._send(place, True, [0])
+            wait(lambda: place in self._answers)
+            are_all = self._answers.pop(place, False)
+            if not are_all:
+                self._send(place, False, [0])
+        else:
+            wait(lambda: self._is_decided(place))
+            callers = self._callers(place)
+            are_all = len(callers) == len(self._others)
+            self._answer(callers, are_all)
+        if not are_all:
+            self._missed.add(call)
+        return are_all
+
+    def meet(self, job: Learners, call: Call) -> None:
+        """Wait for the ranks of a single learner that make this call. Rank 0 stops that once it has been alone."""
+        if job.rank == 0 and call in self._missed:
+            self._receive(job)
+            self._send(_place(job, call), False, self._others)
+        else:
+            self.are_all(job, call, range(job.size))
+
+    def _callers(self, place: Place) -> list[int]:
+        return [rank for rank, other in self._waiting.items() if other._replace(steps=place.steps) == place]
+
+    def _is_decided(self, place: Place) -> bool:
+        """On rank 0: return whether all others are in this call, or one is in the next."""
+        calls = {rank: other.call for rank, other in self._waiting.items() if other.collectives == place.collectives}
+        if not place.call.detail:
+            self._answer([rank for rank, call in calls.items() if call.detail], False)
+        is_in_next_call = any(call != place.call for rank, call in calls.items() if rank in self._waiting)
+        return is_in_next_call or len(self._callers(place)) == len(self._others)
+
+    def _answer(self, ranks: Iterable[int], answer: bool) -> None:
+        for rank in ranks:
+            self._send(self._waiting.pop(rank), answer, [rank])
+
+    def _send(self, place: Place | None, flag: bool, ranks: Iterable[int]) -> None:
+        """place: None at this rank's end. flag: rank 0's answer, or whether another rank waits for that."""
+        for rank in ranks:
+            self._mailbox.send((place, flag), rank)
+
+    def _receive(self, job: Learners) -> None:
+        for rank, (place, flag) in iter(self._mailbox.receive, None):
+            if place is None:
+                self._has_one_ended = True
+            elif job.rank > 0:
+                self._answers = {place: flag}
+            elif flag:
+                self._waiting[rank] = place
+            else:
+                self._waiting.pop(rank, None)
+
+    def _wait(self, job: Learners, call: Call, of_learner: Container[int], done: Callable[[], bool]) -> None:
+        """Wait until `done`, or until a rank that this one talks to has gone on."""
+        own = job.whereabouts.record()
+        was_missed = call in self._missed
+        polls = 0
+        start = time.perf_counter()
+
+        def is_settled() -> bool:
+            nonlocal polls
+            polls += 1
+            if polls == 2 and was_missed:  # the wait begins after the first poll
+                job.whereabouts.ask()
+            records = job.whereabouts.records()
+            mates = of_learner if time.perf_counter() > start + OUTDATED else ()
+            has_gone_on = any(_is_past(records[k], own, k in mates, was_missed) for k in self._others if k in records)
+            if has_gone_on:
+                self._mailbox.refresh()  # its last message may be on the way
+            self._receive(job)
+            return done() or has_gone_on or self._has_one_ended or self._mailbox.is_lost
+
+        with job.inside(call.name):
+            job.wait_for(is_settled, lambda: f"rank {job.rank} waits to see which ranks call {call.name}")
+
+
+def _place(job: Learners, call: Call) -> Place:
+    own = job.whereabouts.record()
+    return Place(call, own.collectives, own.script.steps)
+
+
+def _is_past(other: Record, own: Record, is_of_learner: bool, was_missed: bool) -> bool:
+    """Return whether the `other` record is from further on in the script than this process's.
+
+    More steps prove nothing, after a skipped step or in an asynchronous job. They count if that rank is stuck in one,
+    or if the call has lacked a rank before.
+    """
+    if other.collectives > own.collectives:
+        return True
+    if other.script.collectives > own.script.collectives and distributed.is_initialized():  # else its count is gone
+        return True
+    if is_of_learner and other.call == BACKWARD:
+        return other.collectives == own.collectives and other.script.steps >= own.script.steps
+    is_stuck = "step()" in (other.call, other.call_in_subgroup)
+    return other.script.steps > own.script.steps and (was_missed or is_stuck)
+
+
+def _answer_without_optimizers(job: Learners) -> None:
+    """Tell waiting ranks where this one is, even if it is blocked outside this library. Optimizers do that too."""
+    job.whereabouts.inspect_script = partial(inspect_script, job.group)
+    has_ended = threading.Event()
+
+    def serve() -> None:
+        while not (has_ended.wait(READ_EVERY) or job.group.has_ended):
+            if not open_in[job.group]:
+                job.whereabouts.answer_peers()
+
+    def stop() -> None:
+        has_ended.set()
+        thread.join()
+
+    thread = threading.Thread(target=serve, name="horovod_dpsgd-callers", daemon=True)
+    thread.start()
+    processes.at_orderly_exit(stop)
+
+
+_of_job: dict[Group, Callers] = {}
+
+
+def of(job: Learners) -> Callers:
+    """Return the `Callers` of a fixed group of several ranks. The first call is collective."""
+    if job.group not in _of_job:
+        _of_job[job.group] = Callers(job)
+    return _of_job[job.group]
+
+
+def start() -> None:
+    """Make that first call, if this process needs it."""
+    if processes.is_elastic() or processes.parent_rank_info() is not None:
+        return
+    job = connect()
+    if job.size > 1:
+        of(job)
