@@ -1,7 +1,7 @@
 """Notice a script that trains a prepared model without a prepared optimizer, since learners would never exchange it.
 
-That gets a warning, because it may be a search for the learning rate, or a head that each rank keeps. It is refused
-only if it goes on for long, and no prepared optimizer has taken a step.
+It is refused if the script uses no prepared optimizer at all. Beside one, a plain optimizer gets only a warning,
+because it may train a head that each rank keeps. So does a change by hand, which may be the loading of a checkpoint.
 """
 
 import functools
@@ -17,11 +17,10 @@ from horovod_dpsgd.pytorch import ddp, never_compiled
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script.state.frozen_weights import is_plain
-from horovod_dpsgd.script.step.participant import Participant, has_any_stepped, open_in
+from horovod_dpsgd.script.step.participant import Participant, open_in
 from horovod_dpsgd.script.warnings import listed, log
 from horovod_dpsgd.system.once import Once
 
-MOST_STEPS = 1000  # of a plain optimizer, before the first step of a prepared one
 REMEDY = (
     "so nothing averages them. Write `optimizer = accelerator.prepare(optimizer)`, and step the optimizer that it "
     "returns. After free_memory(), prepare the model again too. Keep parameters that each rank should train for itself "
@@ -38,7 +37,6 @@ class _Watched:
 
 
 _watched = WeakKeyDictionary[Any, _Watched]()
-_steps = WeakKeyDictionary[torch.optim.Optimizer, int]()  # of the plain optimizers that update a watched module
 _warn_once = Once(log.warning)
 
 
@@ -82,8 +80,7 @@ def _check_step(optimizer: torch.optim.Optimizer, *_arguments: Any) -> None:
     if not names or is_called_by_dcp():
         return
     message = f"this {type(optimizer).__name__} updates {listed(names)}, but was not prepared, {REMEDY}"
-    _steps[optimizer] = _steps.get(optimizer, 0) + 1
-    if _steps[optimizer] > MOST_STEPS and not has_any_stepped():
+    if not in_use:
         raise RuntimeError(message)
     _warn_once("%s", message, subject=message)
 

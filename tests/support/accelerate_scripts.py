@@ -4,6 +4,7 @@ import copy
 import io
 import time
 import weakref
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
@@ -270,9 +271,8 @@ def check_a_model_is_prepared_again_after_free_memory(options):
     model = accelerator.prepare(nn.Linear(4, 4))
     optimizer = adamw(model)
     accelerator.free_memory()
-    with mock.patch.object(unprepared, "_warn_once") as warn:
+    with pytest.raises(RuntimeError, match="prepare the model again"):
         optimizer.step()
-    assert "prepare the model again" in str(warn.call_args)
     model = accelerator.prepare(model)
     accelerator.backward(model(batch(0)).square().sum())
     optimizer.step()
@@ -314,8 +314,7 @@ def check_all_learners_resume_from_the_main_process(options, folder):
 
 
 def check_gradients_that_nobody_averages_are_reported(options):
-    """A search for the learning rate looks the same, so only a long training without any exchange is refused."""
-    for way in ("plain", "inside", "by hand", "ignored"):
+    for way in ("plain", "inside", "beside", "by hand", "ignored"):
         accelerator = start(options)
         module = nn.Linear(4, 4)
         module._ddp_params_and_buffers_to_ignore = ["bias"]
@@ -324,17 +323,17 @@ def check_gradients_that_nobody_averages_are_reported(options):
         optimizer = torch.optim.SGD([module.bias] if way == "ignored" else module.parameters(), 0.1)
         if way == "inside":
             accelerator.prepare(optimizer)
+        if way == "beside":
+            other = nn.Linear(4, 4)
+            accelerator.prepare(other, adamw(other))
         accelerator.backward(model(batch(0)).sum())
-        with mock.patch.object(unprepared, "_warn_once") as warn:
+        is_refused = way in ("plain", "inside")
+        refusal = pytest.raises(RuntimeError, match=r"prepare\(optimizer\)") if is_refused else nullcontext()
+        with refusal, mock.patch.object(unprepared, "_warn_once") as warn:
             if way == "by hand":
                 module.weight.data -= module.weight.grad
             else:
                 optimizer.step()
             accelerator.backward(model(batch(1)).sum())
-        assert ("prepare(optimizer)" in str(warn.call_args)) == (way != "ignored")
-        if way == "plain":
-            with mock.patch.object(unprepared, "MOST_STEPS", 1):
-                optimizer.step()  # earlier scripts have exchanged weights
-                with mock.patch.object(unprepared, "has_any_stepped", bool), pytest.raises(RuntimeError):
-                    optimizer.step()
+        assert ("prepare(optimizer)" in str(warn.call_args)) == (way in ("beside", "by hand"))
         accelerator.free_memory()

@@ -509,11 +509,6 @@ def of_model(model: nn.Module, job: Group) -> list[Participant]:
     ]
 
 
-def has_any_stepped() -> bool:
-    """Return whether any wrapped optimizer of this process has begun a step."""
-    return any(_steps_in.values())
-
-
 def answer_peers(job: Group, is_waiting: bool = True) -> None:
     """Answer learners that have no batches, or ask about a step. Each waits in the mailbox of one optimizer."""
     interrupts.deliver()
