@@ -4,6 +4,7 @@ from dataclasses import replace
 from functools import partial
 
 from horovod_dpsgd.job.elastic.membership import PlaceTaken
+from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Stage
 
 from .plan import STALL_TIMEOUT, Fault, Plan
@@ -143,7 +144,7 @@ def a_first_learner_that_has_to_catch_up_is_not_waited_for_at_the_end(job):
 
 
 @scenario(fault("partition", "last block", count=2, victim="any", seconds=9), hosts=(1, 1), meet=(0, 1), quorum=2,
-          saves_in_loop=True)  # fmt: skip
+          saves_in_loop=True, keywords={"stall_timeout": 2 * STALL_TIMEOUT})  # fmt: skip
 def a_replacement_gives_up_the_place_of_a_learner_that_waits_for_the_quorum(job):
     assert any(isinstance(error, PlaceTaken) for error in job.crashes)
 
@@ -585,3 +586,10 @@ def a_replacement_on_a_slow_link_gets_no_optimizer_state(job):
 @scenario(LATER_KILL, fault("kill", "join", count=2, delay=0.01, victim="other"), **SLOW_JOIN | {"steps": 40})
 def a_replacement_that_loses_its_only_donor_on_a_slow_link_begins_the_job_again(job):
     assert restarts(job) == runs(job) == 2
+
+
+@scenario(fault("partition", "last block", count=2, victim="any", seconds=9), hosts=(1, 1), meet=(0, 1), quorum=2,
+          saves_in_loop=True)  # fmt: skip
+def the_wait_for_the_quorum_ends_inside_averaged_too(job):
+    ((_, _, victim),) = job.strikes
+    assert victim.process.returncode == CUT_OFF and victim.process.ended_at < job.faults_end_at

@@ -473,7 +473,7 @@ class Membership:
 
         def is_over() -> bool:
             self.lifecycle.exit_if_signaled()
-            # If this learner has taken the donor's place, the donor waits for a quorum forever and never replies
+            # If this learner has taken the donor's place, the donor waits for a quorum and never replies
             self.check_place()
             donors = list(filter(self._is_donor, network.training().values()))
             return not late() or any(peer not in donors or self._is_awaited_by(peer) for peer in late())

@@ -55,7 +55,7 @@ class Network(Discovery):
             the network's thread with `changed` held, so it may post an answer but must not wait. It reads the header
             with `malformed.field`, whose exception ends the link. Any other exception is raised in the training thread.
         spare: Receive buffers for reuse. Receiving into new memory would cost a page fault for every page.
-        stall_timeout: Seconds for which this learner may keep others waiting (0: forever).
+        stall_timeout: Seconds for which this learner may keep others waiting, or wait for its quorum (0: forever).
         next_run_id: While this learner fetches the state of another run, that run's ID; otherwise 0.
     """
 
@@ -70,6 +70,7 @@ class Network(Discovery):
         self.handlers: dict[str, Callable[[Peer, Message], None]] = {}
         self.spare: deque[Tensor] = deque(maxlen=2)
         self.stall_timeout = 0.0
+        self._is_busy = False
         self.events = EventLog(options.job)
         self.next_run_id = 0
         self.tolerances = Tolerances()
@@ -177,13 +178,13 @@ class Network(Discovery):
     @contextmanager
     def busy(self) -> Iterator[None]:
         """Inside the block this learner may keep others waiting for any time."""
-        limit = self.stall_timeout
-        self.stall_timeout = 0.0
+        was_busy = self._is_busy
+        self._is_busy = True
         try:
             yield
         finally:
             self._last_active = time.monotonic()
-            self.stall_timeout = limit
+            self._is_busy = was_busy
 
     @contextmanager
     def saving(self, is_final: bool = False) -> Iterator[None]:
@@ -351,9 +352,10 @@ class Network(Discovery):
         """End this process if its script hangs. Its heartbeats would keep the others waiting forever."""
         own = self.status
         others = [peer.status for peer in self.training().values()]
-        trained = self._others_progress.measure(others, longest_pause=self.stall_timeout / 2)
+        limit = 0.0 if self._is_busy else self.stall_timeout
+        trained = self._others_progress.measure(others, longest_pause=limit / 2)
         idle = time.monotonic() - self._last_active
-        if not 0 < self.stall_timeout < idle:
+        if not 0 < limit < idle:
             return
         waited = max((status.waited for status in [*others, *self._finished_ahead()]), default=0.0)
         if own.stage == Stage.JOINING and own.outcome == JobOutcome.SUCCEEDED:
