@@ -192,7 +192,7 @@ def learners_keep_their_training(job):
 def learners_mix(job):
     """Before and after the faults, a learner that has partners passes its batches on."""
     for script in () if job.plan.is_compressed else job.scripts:  # which exchanges only a share of the weights
-        for start in range(0, len(script.steps) - MIXING_STEPS, MIXING_STEPS // 2):
+        for start in range(len(script.steps) - MIXING_STEPS + 1):
             first, *later = script.steps[start : start + MIXING_STEPS]
             if later[-1].after.time > job.first_fault_at and first.before.time < job.faults_end_at:
                 continue
