@@ -70,6 +70,9 @@ def final_model_is_trained(job):
         times.append(block.inside.time)
     for time in times:
         states = [state for script in job.scripts for state in _states_around(job, script, time, time)]
+        # After the last step, a late exchange can still move training from one learner's weights to its partner's
+        left_at = [each.after for each in block.means[0].script.blocks if each.after and each.after.time <= time]
+        states += [state for state in left_at if state.step >= job.plan.steps]
         furthest = max((state.step for state in states), default=0)
         lag = max([lag, *(furthest - state.model.training for state in states)])
     yield model.training > job.plan.steps - lag - 1.5, f"it has {model.training:.1f} steps, and may lack {lag:.1f}"
@@ -320,6 +323,8 @@ def data_is_read_on(job):
                 last = math.inf if may_seek else first
             elif plan.is_asynchronous:
                 first, last = _bounds_of_first_sample(job, script)
+                if plan.data == "loader" and any(second.samples[0] > first for second in script.steps[1:2]):
+                    first = 0  # it repeats one batch if its donor has stalled, and then seeks
             else:
                 steps = [step.before.step, *([] if previous else _kept_checkpoints(job, step.before.step))]
                 first, last = min(steps) * per_step, max(steps) * per_step
