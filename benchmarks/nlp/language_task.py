@@ -221,7 +221,7 @@ class LanguageTask(ShardableTask, ChecksummedTask):
             tokenizing=existing,
             record=self.data_record,
             rules=Rules.of(recipe.legacy),
-            data_version=recipe.data_version,
+            chat_version=recipe.chat_version,
         )
         self.files = texts.files
         if isinstance(texts.train, dialogues.Dialogues):

@@ -22,7 +22,7 @@ from horovod_dpsgd.training.storage.run_log import INTERRUPTED, METRICS, RESULT,
 # Keys of a recipe that do not tell two settings apart: runs that differ only in these share a row.
 INDIFFERENT = WATCHING | {
     "seed", "data_dir", "device", "stall_timeout", "format", "legacy", "fast_kernels", "auto_accumulate",
-    "min_rank_batch", "enough_steps", "auto_topology", "auto_keys", "auto_choice", "auto_hosts",
+    "min_rank_batch", "enough_steps", "auto_topology", "auto_keys", "auto_choice", "auto_hosts", "chat_version",
 }  # fmt: skip
 # data_version changes the data of only some tasks, so a report compares the data themselves
 UNCOMPARED = INDIFFERENT | {"data_version"}

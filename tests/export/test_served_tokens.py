@@ -147,10 +147,11 @@ def test_a_space_after_a_prompt_without_a_template_is_trained(tmp_path):
 
 def test_a_stored_run_keeps_its_masks_beside_new_ones_in_the_cache(tmp_path, learners):
     base = save_base(tmp_path / "base", "plain", TEMPLATES["a space before the answer"])
-    old = chat_task(base, data_version=2)
+    old = chat_task(base, chat_version=1)
     run = train(old.recipe, old, learners, tmp_path / "run")
-    new = ChatTask(old.recipe.model_copy(update={"data_version": 3}))
+    new = ChatTask(old.recipe.model_copy(update={"chat_version": 2}))
     stored = yaml.safe_load((run / "config.yaml").read_text()) | {"format": 20}
+    del stored["chat_version"]
     (run / "config.yaml").write_text(yaml.safe_dump(stored))
     resumed = ChatTask(recipe_file.load(str(run / "config.yaml"), run, {}))
     for task, expected in ((new, "<q> a<a>[[ 7</s>]]"), (resumed, "<q> a<a> [[7</s>]]")):

@@ -95,7 +95,7 @@ class LanguageModel(TextModel):
         if text.reader or self._is_chat or (self._options.columns() and not data_dir):
             # As in training, where a tokenizer that was yet to be trained could not add its end token to records
             tokenizing = None if self._options.vocabulary else self._tokenizing
-            text = dialogues.select(text, self._options.columns(), tokenizing, self.recipe.data_version)
+            text = dialogues.select(text, self._options.columns(), tokenizing, self.recipe.chat_version)
         if not isinstance(text, dialogues.Dialogues):
             text = as_tokenized(text, self.recipe.data_version, self.recipe.legacy)
         tokens = token_files.load(text, self.saved_tokenizer(self._is_chat), text.paths[0].stem, verify=speaks)
@@ -194,7 +194,7 @@ class LanguageModel(TextModel):
             self._tokenizer,
             template,
             answers_only=True,
-            data_version=self.recipe.data_version,
+            chat_version=self.recipe.chat_version,
         )
         part = records.with_open_answer(given.text, given.others)
         return dialogues.prompt_and_closing(part, self._encoder.tokenizer)

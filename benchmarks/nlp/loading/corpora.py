@@ -86,7 +86,7 @@ def find(
     tokenizing: ExistingTokenizer | None = None,
     record: DataRecord | None = None,
     rules: Rules = CURRENT,
-    data_version: int = dialogues.WHOLE_ANSWERS,
+    chat_version: int = dialogues.WHOLE_ANSWERS,
 ) -> CorpusFiles:
     """Return the corpus of a task.
 
@@ -94,7 +94,7 @@ def find(
 
     Args:
         heldout: "valid" or "test".
-        columns, tokenizing, data_version: As in `dialogues.select`.
+        columns, tokenizing, chat_version: As in `dialogues.select`.
         record: That of the run, whose files are then used.
         rules: Those of the run, if it has no record.
     """
@@ -108,8 +108,8 @@ def find(
     files = SplitFiles.recorded(record, data_dir) or _search(corpus, data_dir, heldout, rules)
     train = files.train
     kept = files.heldout
-    train = dialogues.select(train, columns, tokenizing, data_version)
-    kept = kept and dialogues.select(kept, columns, tokenizing, data_version)
+    train = dialogues.select(train, columns, tokenizing, chat_version)
+    kept = kept and dialogues.select(kept, columns, tokenizing, chat_version)
     for text in filter(None, (train, kept)) if may_fetch else ():
         for line in text.remarks:
             say(line)

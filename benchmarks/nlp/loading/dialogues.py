@@ -21,7 +21,7 @@ FORMAT = 2  # increase it when the same records give another text
 MISREAD = re.compile(r"""["'](history|context|tools|tool_calls|function\w*|\w+_kwargs)["']:|'prompt': .[<\[]""")
 CHATS = (("messages",), ("conversations",))
 PAIRS = (("instruction", "output"), ("prompt", "completion"), ("instruction", "response"))
-WHOLE_ANSWERS = 3  # the first `data_version` that trains what a template puts between its prompt and an answer
+WHOLE_ANSWERS = 2  # the first `chat_version` that trains what a template puts between its prompt and an answer
 ESSENTIAL = {"tool_calls", "the content of user messages"}  # without these, a model would learn to invent answers
 OPTIONAL = ("system", "input", "context", "history", "tools", "functions", "chat_template_kwargs")  # columns
 NAME_COLUMNS = (
@@ -38,12 +38,12 @@ def select(
     text: Text,
     named: tuple[str, ...] | None,
     tokenizing: ExistingTokenizer | SavedTokenizer | None,
-    data_version: int = WHOLE_ANSWERS,
+    chat_version: int = WHOLE_ANSWERS,
 ) -> Text:
     """Return the text in the named columns, or in the first known layout of the files. Text files need neither.
 
     Args:
-        data_version: As in the recipe.
+        chat_version: As in the recipe.
     """
     answers_only = bool(tokenizing and tokenizing.marks_answers)
     if not (text.reader or named or answers_only):
@@ -60,7 +60,7 @@ def select(
     how = "by the tokenizer's chat template" if template else "as plain text, since the tokenizer has no chat template"
     remark = f"{text.paths[0]}: the records ({', '.join(columns)}) are rendered {how}"
     remarks = (*text.remarks, remark)
-    return Dialogues(text.paths, text.reader, remarks, columns, tokenizer, template, answers_only, data_version)
+    return Dialogues(text.paths, text.reader, remarks, columns, tokenizer, template, answers_only, chat_version)
 
 
 def _first_row(text: Text, layouts: Sequence[tuple[str, ...]]) -> tuple[tuple[str, ...], object]:
@@ -82,7 +82,7 @@ class Dialogues(Text):
     tokenizer: Any = None  # of transformers; None if it is yet to be trained
     template: object = None
     answers_only: bool = False  # whether the loss covers only the answers
-    data_version: int = WHOLE_ANSWERS  # as in the recipe
+    chat_version: int = WHOLE_ANSWERS  # as in the recipe
     unit = "records"
     size_unit = "record"  # to count characters, every record would have to be rendered
 
@@ -94,7 +94,7 @@ class Dialogues(Text):
     @property
     def _whole_answers(self) -> bool:
         """Whether the marked tokens are all those after the generation prompt's."""
-        return self.answers_only and self.data_version >= WHOLE_ANSWERS
+        return self.answers_only and self.chat_version >= WHOLE_ANSWERS
 
     def _measure(self) -> int:
         return sum(1 for _ in self.rows(self.columns))
@@ -132,7 +132,7 @@ class Dialogues(Text):
         """
         part = self._with_placeholder(prompt, others)
         ((start, end),) = part.answers
-        from_content = replace(self, data_version=WHOLE_ANSWERS - 1)
+        from_content = replace(self, chat_version=WHOLE_ANSWERS - 1)
         ((content, _),) = from_content._with_placeholder(prompt, others).answers
         start = max(start, len(part.text[:content].rstrip(" ")))
         return part._replace(answers=((start, end),))
@@ -162,7 +162,7 @@ class Dialogues(Text):
         return prompt_and_closing(part, self.tokenizer.backend_tokenizer)[1]
 
     def _check_size(self, place: str, characters: int) -> None:
-        is_limited = self.data_version >= 3  # earlier runs resume with the data that they began with
+        is_limited = self.chat_version >= WHOLE_ANSWERS  # earlier runs resume with the data that they began with
         if is_limited and characters > limits.MAX_CONVERSATION:
             raise ValueError(f"it has {characters:,} characters, and the limit is {limits.MAX_CONVERSATION:,}")
         limits.warn_if_long(place, characters)

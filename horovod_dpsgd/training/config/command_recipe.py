@@ -56,17 +56,15 @@ def read_recipe(
 def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool) -> Recipe:
     overrides = _overrides(args, None, speaks=not elsewhere)
     refuses_legacy = overrides.get("legacy") == []
-    inherits_recipe = bool(overrides.get("init_from")) and not args.recipe
-    if inherits_recipe:
+    if overrides.get("init_from") and not args.recipe:
         earlier = saved_model.run_around(Path(os.path.expanduser(str(overrides["init_from"]))))
         if not os.path.exists(earlier / CONFIG):
             raise RecipeError(f"--init-from: {earlier} has no {CONFIG}: give the folder of a run, or add --recipe")
-        not_inherited = {"device": "auto", "checkpoint_minutes": "auto", "legacy": []}
+        not_inherited: dict[str, Any] = {"device": "auto", "checkpoint_minutes": "auto", "legacy": []}
+        not_inherited["chat_version"] = Recipe.model_fields["chat_version"].default
         default = str(earlier / CONFIG)
         overrides = not_inherited | overrides
     recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)
-    if inherits_recipe and recipe.data_version == 2 and "data_version" not in overrides:
-        recipe.data_version = 3  # it has the same tokens, and corrects the masks of chats
     if recipe.init_from and not refuses_legacy:
         inherited = earlier_runs.inherited_legacy(recipe.init_from, recipe)
         recipe.legacy = recipe.legacy + [name for name in inherited if name not in recipe.legacy]

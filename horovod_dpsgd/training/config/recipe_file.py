@@ -19,7 +19,7 @@ LORA = ("lora_alpha", "lora_dropout", "use_rslora", "use_dora", "init_lora_weigh
 # The model_options that apply to any model of a task
 TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
 # A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
-SETTLED = ("legacy", "data_version", "device", "fast_kernels", "compression")
+SETTLED = ("legacy", "data_version", "chat_version", "device", "fast_kernels", "compression")
 
 
 def load(

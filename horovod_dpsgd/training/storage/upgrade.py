@@ -69,6 +69,7 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         17: _recipe_to_17,
         19: partial(_recipe_to_19, origin),
         20: _recipe_to_20,
+        22: _recipe_to_22,
     }
     return _apply(steps, keys, origin)
 
@@ -131,6 +132,12 @@ def _recipe_to_20(keys: Keys) -> Keys:
     return keys
 
 
+def _recipe_to_22(keys: Keys) -> Keys:
+    if keys.get("data_version") == 3:  # format 21's name for these two values
+        return keys | {"data_version": 2, "chat_version": 2}
+    return {"chat_version": 1} | keys
+
+
 def _recipe_in_result(run: Path) -> Keys:
     try:
         return dict(json.loads((run / "result.json").read_text())["config"])
@@ -190,6 +197,7 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
         14: partial(_with_upgraded_recipe, _recipe_to_14),
         15: partial(_with_upgraded_recipe, _recipe_to_15),
         17: partial(_with_upgraded_recipe, _recipe_to_17),
+        22: partial(_with_upgraded_recipe, _recipe_to_22),
     }
     return _apply(steps, state, "the job's state")
 

@@ -56,7 +56,7 @@ def test_a_huge_conversation_is_refused_unless_the_run_began_with_it(tmp_path, m
     records = [{"messages": messages.exchange("a", answer)} for answer in ("b", "b" * 300)]
     line = error_line(DataError, chat_task, tmp_path, records)
     assert line.startswith(f"{tmp_path}/a.jsonl, line 2: ") and line.endswith("the limit is 300")
-    recipe.data_version = 2
+    recipe.chat_version = 1
     assert ChatTask(recipe).samples == 1
 
 

@@ -7,6 +7,7 @@ import sys
 from importlib import import_module
 
 import pytest
+import yaml
 from conftest import HUNG, REPOSITORY, error_line, run
 
 from horovod_dpsgd.errors import UserError
@@ -48,39 +49,28 @@ def test_the_last_value_wins(words):
 
 
 @pytest.mark.parametrize(
-    ("stored", "words", "expected"),
+    ("number", "data_version", "words", "expected"),
     [
-        ("--lr 0.05", "--set lr=0.05 --lr 0.1", {"lr": 0.05}),
-        ("--lr 0.1", "--set lr=0.05 --lr 0.1", {"lr": 0.1}),
-        ("--max-steps 4", "--set max_steps=4 --max-steps 8", {"max_steps": 8}),
-        ("--max-steps 4 --set legacy=[set_wins]", "--set max_steps=4 --max-steps 8", {"max_steps": 4}),
+        (20, 2, "--init-from {run}", (2, 2)),
+        (20, 1, "--init-from {run}", (1, 2)),  # the weights need its tokens
+        (20, 2, "--init-from {run} --set chat_version=1", (2, 1)),
+        (20, 2, "--init-from {run} --recipe {run}/config.yaml", (2, 1)),
+        (20, 2, "--init-from {run} --output {run} --resume auto", (2, 1)),
+        (20, 2, "--recipe mnist --init-from {run} --output {run} --resume auto", (2, 1)),
+        (20, 2, "", (2, 1)),  # a program's default recipe may name an `init_from` too
+        (21, 2, "--output {run} --resume auto", (2, 1)),
+        (21, 3, "--output {run} --resume auto", (2, 2)),
     ],
 )
-def test_a_run_in_which_set_has_won_resumes_as_it_was_stored(tmp_path, capsys, stored, words, expected):
+def test_a_stored_recipe_keeps_its_masks_unless_a_new_run_inherits_it(tmp_path, number, data_version, words, expected):
     recipes = REPOSITORY / "benchmarks/cv/recipes"
-    (tmp_path / "config.yaml").write_text(recipe_of(["--recipe=mnist", *stored.split()], recipes).text())
-    resumed = recipe_of(["--resume", f"--output={tmp_path}", *words.split()], recipes)
-    assert resumed.model_dump().items() >= expected.items() and "is followed by" in capsys.readouterr().err
-
-
-@pytest.mark.parametrize(
-    ("stored", "words", "expected"),
-    [
-        (2, "--init-from {run}", 3),
-        (1, "--init-from {run}", 1),  # the weights need its tokens
-        (2, "--init-from {run} --set data_version=2", 2),
-        (2, "--init-from {run} --recipe {run}/config.yaml", 2),
-        (2, "--init-from {run} --output {run} --resume auto", 2),
-        (2, "", 2),  # a program's default recipe may name an `init_from` too
-    ],
-)
-def test_only_a_new_run_that_inherits_its_recipe_takes_the_corrected_masks(tmp_path, stored, words, expected):
-    recipes = REPOSITORY / "benchmarks/cv/recipes"
-    earlier = recipe_of(["--recipe=mnist", f"--set=data_version={stored}", f"--init-from={tmp_path}"], recipes)
+    stored = yaml.safe_load(recipe_of(["--recipe=mnist", f"--init-from={tmp_path}"], recipes).text())
+    del stored["chat_version"]
     config = tmp_path / "config.yaml"
-    config.write_text(earlier.text())
+    config.write_text(yaml.safe_dump(stored | {"format": number, "data_version": data_version}))
     arguments = parser("", "").parse_args(words.format(run=tmp_path).split())
-    assert read_recipe(arguments, recipes, default=str(config)).data_version == expected
+    recipe = read_recipe(arguments, recipes, default=str(config))
+    assert (recipe.data_version, recipe.chat_version) == expected
 
 
 @pytest.mark.parametrize(
