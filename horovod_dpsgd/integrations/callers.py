@@ -7,6 +7,7 @@ call, or to its end. No time limit decides that, so a slow rank is never left ou
 import threading
 import time
 from collections.abc import Callable, Container, Iterable
+from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
@@ -44,6 +45,16 @@ class Place(NamedTuple):
     steps: int
 
 
+class Message(Enum):
+    """What a rank says about a `Place`."""
+
+    WAITS = auto()  # to rank 0
+    HAS_GONE_ON = auto()  # to rank 0, whose answer it no longer needs
+    ALL_CALL = auto()  # rank 0's answers
+    SOME_CALL = auto()
+    HAS_ENDED = auto()  # which has no place
+
+
 class Callers:
     """Tells the ranks of a job who else makes a call. Creating one is collective."""
 
@@ -55,7 +66,7 @@ class Callers:
         self._has_one_ended = False
         self._missed: set[Call] = set()  # that have lacked some rank before
         if not job.group.uses_mpi:  # there the end is a collective call
-            processes.at_orderly_exit(lambda: self._send(None, False, self._others))
+            processes.at_orderly_exit(lambda: self._send(Message.HAS_ENDED, None, self._others))
         _answer_without_optimizers(job)
 
     def are_all(self, job: Learners, call: Call, of_learner: Container[int]) -> bool:
@@ -67,11 +78,11 @@ class Callers:
         place = _place(job, call)
         wait = partial(self._wait, job, call, of_learner)
         if job.rank > 0:
-            self._send(place, True, [0])
+            self._send(Message.WAITS, place, [0])
             wait(lambda: place in self._answers)
             are_all = self._answers.pop(place, False)
             if not are_all:
-                self._send(place, False, [0])
+                self._send(Message.HAS_GONE_ON, place, [0])
         else:
             wait(lambda: self._is_decided(place))
             callers = self._callers(place)
@@ -84,8 +95,8 @@ class Callers:
     def meet(self, job: Learners, call: Call) -> None:
         """Wait for the ranks of a single learner that make this call. Rank 0 stops that once it has been alone."""
         if job.rank == 0 and call in self._missed:
-            self._receive(job)
-            self._send(_place(job, call), False, self._others)
+            self._receive()
+            self._send(Message.SOME_CALL, _place(job, call), self._others)
         else:
             self.are_all(job, call, range(job.size))
 
@@ -100,25 +111,24 @@ class Callers:
         is_in_next_call = any(call != place.call for rank, call in calls.items() if rank in self._waiting)
         return is_in_next_call or len(self._callers(place)) == len(self._others)
 
-    def _answer(self, ranks: Iterable[int], answer: bool) -> None:
+    def _answer(self, ranks: Iterable[int], are_all: bool) -> None:
         for rank in ranks:
-            self._send(self._waiting.pop(rank), answer, [rank])
+            self._send(Message.ALL_CALL if are_all else Message.SOME_CALL, self._waiting.pop(rank), [rank])
 
-    def _send(self, place: Place | None, flag: bool, ranks: Iterable[int]) -> None:
-        """place: None at this rank's end. flag: rank 0's answer, or whether another rank waits for that."""
+    def _send(self, message: Message, place: Place | None, ranks: Iterable[int]) -> None:
         for rank in ranks:
-            self._mailbox.send((place, flag), rank)
+            self._mailbox.send((message, place), rank)
 
-    def _receive(self, job: Learners) -> None:
-        for rank, (place, flag) in iter(self._mailbox.receive, None):
-            if place is None:
+    def _receive(self) -> None:
+        for rank, (message, place) in iter(self._mailbox.receive, None):
+            if message is Message.HAS_ENDED:
                 self._has_one_ended = True
-            elif job.rank > 0:
-                self._answers = {place: flag}
-            elif flag:
+            elif message is Message.WAITS:
                 self._waiting[rank] = place
-            else:
+            elif message is Message.HAS_GONE_ON:
                 self._waiting.pop(rank, None)
+            else:
+                self._answers = {place: message is Message.ALL_CALL}
 
     def _wait(self, job: Learners, call: Call, of_learner: Container[int], done: Callable[[], bool]) -> None:
         """Wait until `done`, or until a rank that this one talks to has gone on."""
@@ -137,7 +147,7 @@ class Callers:
             has_gone_on = any(_is_past(records[k], own, k in mates, was_missed) for k in self._others if k in records)
             if has_gone_on:
                 self._mailbox.refresh()  # its last message may be on the way
-            self._receive(job)
+            self._receive()
             return done() or has_gone_on or self._has_one_ended or self._mailbox.is_lost
 
         with job.inside(call.name):
@@ -152,15 +162,18 @@ def _place(job: Learners, call: Call) -> Place:
 def _is_past(other: Record, own: Record, is_of_learner: bool, was_missed: bool) -> bool:
     """Return whether the `other` record is from further on in the script than this process's.
 
-    More steps prove nothing, after a skipped step or in an asynchronous job. They count if that rank is stuck in one,
-    or if the call has lacked a rank before.
+    Args:
+        is_of_learner: Whether that rank needs this one for its backward passes.
+        was_missed: Whether the call has lacked a rank before.
     """
     if other.collectives > own.collectives:
         return True
-    if other.script.collectives > own.script.collectives and distributed.is_initialized():  # else its count is gone
+    # The script's own collective calls. Their count is gone with the process group
+    if distributed.is_initialized() and other.script.collectives > own.script.collectives:
         return True
-    if is_of_learner and other.call == BACKWARD:
+    if is_of_learner and other.call == BACKWARD:  # it waits for this rank, unless it is still behind
         return other.collectives == own.collectives and other.script.steps >= own.script.steps
+    # More steps alone prove nothing, after a skipped step or in an asynchronous job
     is_stuck = "step()" in (other.call, other.call_in_subgroup)
     return other.script.steps > own.script.steps and (was_missed or is_stuck)
 
