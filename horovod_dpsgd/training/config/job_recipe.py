@@ -13,7 +13,9 @@ log = logging.getLogger(__name__)
 
 # These keys may change when a run is resumed. But they decide when learners meet, so a job must agree on them
 MEETING_KEYS = ("epochs", "max_steps", "eval_every", "checkpoint_every", "checkpoint_at_end")
-MAY_DIFFER = FREE | {"device", "amp", "compile", "init_from"}  # between hosts. For any other key, joining fails
+ADOPTED = (*MEETING_KEYS, "chat_version")  # a host without the run's recipe cannot know that one
+# Between the hosts' command lines. For any other key, joining fails
+MAY_DIFFER = FREE | {*ADOPTED, "device", "amp", "compile", "init_from"}
 SETTLED_LATER = {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # so a learner that trains has other values
 
 
@@ -24,12 +26,12 @@ def share(leader: Leader, recipe: Recipe | None) -> str:
 
 
 def adopt(leader: Leader, recipe: Recipe) -> Recipe:
-    """Return the recipe with the `MEETING_KEYS` of the learners that came earlier, and share it. Collective."""
+    """Return the recipe with the `ADOPTED` keys of the learners that came earlier, and share it. Collective."""
     own = _keys(recipe.text())
     offered = map(_keys, leader.call(_wait_for_offers))
     free = MAY_DIFFER | SETTLED_LATER
     job = next((keys for keys in offered if shaping(keys, free) == shaping(own, free)), own)
-    changes = {key: job[key] for key in MEETING_KEYS if job[key] != own[key]}
+    changes = {key: job[key] for key in ADOPTED if job[key] != own[key]}
     if changes and leader.ranks.is_leader:
         described = ", ".join(f"{key} {value} instead of {own[key]}" for key, value in changes.items())
         log.warning("learner %d uses the job's %s. To change a job, stop it and resume it", leader.place, described)
