@@ -22,6 +22,7 @@ MISREAD = re.compile(r"""["'](history|context|tools|tool_calls|function\w*|\w+_k
 CHATS = (("messages",), ("conversations",))
 PAIRS = (("instruction", "output"), ("prompt", "completion"), ("instruction", "response"))
 WHOLE_ANSWERS = 2  # the first `chat_version` that trains what a template puts between its prompt and an answer
+LIMITED_SIZE = 2  # the first `chat_version` that refuses a huge conversation
 ESSENTIAL = {"tool_calls", "the content of user messages"}  # without these, a model would learn to invent answers
 OPTIONAL = ("system", "input", "context", "history", "tools", "functions", "chat_template_kwargs")  # columns
 NAME_COLUMNS = (
@@ -162,7 +163,7 @@ class Dialogues(Text):
         return prompt_and_closing(part, self.tokenizer.backend_tokenizer)[1]
 
     def _check_size(self, place: str, characters: int) -> None:
-        is_limited = self.chat_version >= WHOLE_ANSWERS  # earlier runs resume with the data that they began with
+        is_limited = self.chat_version >= LIMITED_SIZE  # earlier runs resume with the data that they began with
         if is_limited and characters > limits.MAX_CONVERSATION:
             raise ValueError(f"it has {characters:,} characters, and the limit is {limits.MAX_CONVERSATION:,}")
         limits.warn_if_long(place, characters)

@@ -257,10 +257,10 @@ def mean_model(manifest: Manifest, *others: Manifest) -> dict[str, torch.Tensor]
     if manifest.is_sharded:
         return _mean_of_shards(manifest)
     parts = (manifest, *others)
-    with_mean = _with_needed_mean(parts)
+    part_of = _part_of_each_rank(parts)
+    with_mean = _with_stored_mean(parts) if len(part_of) < manifest.learners else None
     if with_mean:
         return _read_mean(with_mean)
-    part_of = _part_of_each_rank(parts)
     ranks = sorted(part_of)
     if len(ranks) < manifest.learners:
         say(
@@ -274,17 +274,15 @@ def mean_model(manifest: Manifest, *others: Manifest) -> dict[str, torch.Tensor]
 
 def ranks_in_mean(*parts: Manifest) -> int:
     """Return how many ranks the `mean_model` of these parts of a checkpoint averages."""
-    return parts[0].learners if _with_needed_mean(parts) else len(_part_of_each_rank(parts))
+    return parts[0].learners if _with_stored_mean(parts) else len(_part_of_each_rank(parts))
 
 
 def _part_of_each_rank(parts: Sequence[Manifest]) -> dict[int, Manifest]:
     return {rank: part for part in parts for rank in part.ranks_here()}
 
 
-def _with_needed_mean(parts: Sequence[Manifest]) -> Manifest | None:
-    """Return the part whose stored mean stands in for missing files, or None."""
-    if len(_part_of_each_rank(parts)) == parts[0].learners:
-        return None
+def _with_stored_mean(parts: Sequence[Manifest]) -> Manifest | None:
+    """Return a part whose stored mean can stand in for missing files, or None."""
     return next((part for part in parts if (part.folder / MEAN).exists()), None)
 
 
