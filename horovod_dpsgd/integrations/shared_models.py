@@ -35,10 +35,17 @@ from horovod_dpsgd.pytorch.tensors import is_wrapper, is_writable
 from horovod_dpsgd.script import choice
 from horovod_dpsgd.script.state.state_sync import start_from_mean
 from horovod_dpsgd.script.step.participant import of_model, open_in
+from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
+from horovod_dpsgd.system.once import Once
 
 PREPARE = "prepare()"  # in stall messages
 BUCKET_OPTIONS = ("bucket_cap_mb", "gradient_as_bucket_view")  # of DistributedDataParallelKwargs
+PLUMBING = sys.stdlib_module_names | {"accelerate", "horovod_dpsgd"}  # whose lines may differ between hosts
+NOT_SHARED = (
+    "the ranks do not all prepare this %s in the same line and with the same shapes, so each keeps its own weights and "
+    "gradients until an optimizer of it is prepared"
+)
 
 
 @dataclass
@@ -61,6 +68,7 @@ class _Shared:
 
 
 _shared: dict[nn.Module, _Shared] = {}  # in the same order on all ranks, which may drop an accelerator at other times
+_warn_once = Once(log.warning)
 
 
 class SharedModels:
@@ -125,18 +133,20 @@ class SharedModels:
         is_asynchronous = any(each.algorithm.asynchronous for each in open_in[job.group])  # nobody can tell then
         if is_lazy or is_asynchronous:
             return False
-        lines = [line for _, line in traceback.walk_stack(sys._getframe())]
+        do_all = self._are_all_here() and _has_same_layout(module, job)
+        if not do_all and job.rank == 0:
+            _warn_once(NOT_SHARED, type(module).__name__)
+        return do_all
+
+    def _are_all_here(self) -> bool:
+        job = self.job
         record = job.whereabouts.record()
         # Under `main_process_first` the ranks come to the same line one after the other
-        site = f"{lines} {record.collectives} {record.script.collectives}"
+        site = f"{_lines_of_script()} {record.collectives} {record.script.collectives}"
         self._prepared_at[site] += 1  # one line may prepare several models
         call = callers.Call(PREPARE, f"{site} {self._prepared_at[site]}")
         (own_ranks,) = (ranks for ranks in self._members if job.rank in ranks)
-        if not callers.of(job).are_all(job, call, own_ranks):
-            return False
-        layout = [(name, t.shape, t.dtype, t.requires_grad) for name, t in _to_broadcast(module).items()]
-        with job.inside(PREPARE):
-            return len(set(job.gather(zlib.crc32(repr(layout).encode())))) == 1
+        return callers.of(job).are_all(job, call, own_ranks)
 
     def _share(self, module: nn.Module, parameter: Tensor, handler: Any) -> None:
         job = self.job
@@ -211,6 +221,18 @@ class SharedModels:
             if chosen:
                 stack.enter_context(own[0].gradients.left_to_ddp(p for each in chosen for p in each.parameters))
             yield
+
+
+def _lines_of_script() -> list[int]:
+    stack = traceback.walk_stack(sys._getframe())
+    return [line for frame, line in stack if frame.f_globals.get("__name__", "").partition(".")[0] not in PLUMBING]
+
+
+def _has_same_layout(module: nn.Module, job: Learners) -> bool:
+    """Return whether the module has the same tensors on all ranks, apart from their values. Collective."""
+    layout = [(name, t.shape, t.dtype, t.requires_grad) for name, t in _to_broadcast(module).items()]
+    with job.inside(PREPARE):
+        return len(set(job.gather(zlib.crc32(repr(layout).encode())))) == 1
 
 
 def _choose_buckets(models: list[_Shared], loss: Tensor) -> list[Buckets]:

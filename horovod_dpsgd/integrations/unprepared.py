@@ -1,7 +1,8 @@
 """Notice a script that trains a prepared model without a prepared optimizer, since learners would never exchange it.
 
 It is refused if the script uses no prepared optimizer at all. Beside one, a plain optimizer gets only a warning,
-because it may train a head that each rank keeps. So does a change by hand, which may be the loading of a checkpoint.
+because it may train a head that each rank keeps. So does one that comes before a prepared one, as in a search for the
+learning rate, and a change by hand, which may be the loading of a checkpoint.
 """
 
 import functools
@@ -13,6 +14,7 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from horovod_dpsgd.algorithms.moving import fingerprint
+from horovod_dpsgd.integrations.look_ahead import will_prepare_optimizer
 from horovod_dpsgd.pytorch import ddp, never_compiled
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
@@ -80,7 +82,7 @@ def _check_step(optimizer: torch.optim.Optimizer, *_arguments: Any) -> None:
     if not names or is_called_by_dcp():
         return
     message = f"this {type(optimizer).__name__} updates {listed(names)}, but was not prepared, {REMEDY}"
-    if not in_use:
+    if not (in_use or will_prepare_optimizer()):
         raise RuntimeError(message)
     _warn_once("%s", message, subject=message)
 

@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.learner import learner_gradients
-from horovod_dpsgd.integrations import unprepared
+from horovod_dpsgd.integrations import shared_models, unprepared
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 from horovod_dpsgd.job import whereabouts
 from horovod_dpsgd.pytorch import buckets
@@ -160,6 +160,12 @@ def check_models_that_are_not_shared(options):
     with accelerator.main_process_first():
         teacher = accelerator.prepare(network())
     assert distinct(teacher.parameters()) == 2
+    with mock.patch.object(shared_models, "_warn_once") as warn:
+        accelerator.prepare(nn.Linear(4, 4 + dpsgd.rank()))
+    assert warn.called == (dpsgd.rank() == 0)
+    # As if the hosts had other versions of accelerate
+    exec("\n" * dpsgd.rank() + "accelerator.prepare(teacher)", {"__name__": "accelerate.other"}, locals())
+    assert distinct(teacher.parameters()) == 1
     for differing in nn.Linear(4, 4 + dpsgd.rank()), nn.LazyLinear(4), torch.fx.symbolic_trace(nn.Linear(4, 4)):
         assert copy.deepcopy(accelerator.prepare(differing))(batch(0)).requires_grad
     if dpsgd.rank() == 0:
@@ -311,6 +317,19 @@ def check_all_learners_resume_from_the_main_process(options, folder):
     with resumed.accelerator.averaged(resumed.average):
         assert distinct([*resumed.model.parameters(), *resumed.average]) == 1
     resumed.accelerator.free_memory()
+
+
+def check_a_search_for_the_learning_rate_comes_first(options):
+    accelerator = start(options)
+    model = accelerator.prepare(nn.Linear(4, 4))
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    accelerator.backward(model(batch(0)).sum())
+    with mock.patch.object(unprepared, "_warn_once") as warn:
+        optimizer.step()
+    assert warn.called and distinct(model.parameters()) == 2
+    accelerator.prepare(optimizer)
+    assert distinct(model.parameters()) == 1
+    accelerator.free_memory()
 
 
 def check_gradients_that_nobody_averages_are_reported(options):
