@@ -20,6 +20,7 @@ from horovod_dpsgd.training.storage import earlier_runs, saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 NOT_KEYS = ("recipe", "output", "resume", "resume_average", "set")  # all other options set the key of their name
+NEW_CHAT_VERSION = Recipe.model_fields["chat_version"].default
 
 
 def recipe_of(argv: Sequence[str], recipe_folder: Path) -> Recipe:
@@ -56,12 +57,15 @@ def read_recipe(
 def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool) -> Recipe:
     overrides = _overrides(args, None, speaks=not elsewhere)
     refuses_legacy = overrides.get("legacy") == []
+    if is_elastic() and args.output and os.path.exists(args.output / CONFIG):
+        # A job of the same name continues its run even without --resume, and needs the masks that it began with
+        stored, _ = recipe_file.read(args.output / CONFIG)
+        overrides.setdefault("chat_version", stored.get("chat_version", NEW_CHAT_VERSION))
     if overrides.get("init_from") and not args.recipe:
         earlier = saved_model.run_around(Path(os.path.expanduser(str(overrides["init_from"]))))
         if not os.path.exists(earlier / CONFIG):
             raise RecipeError(f"--init-from: {earlier} has no {CONFIG}: give the folder of a run, or add --recipe")
-        not_inherited: dict[str, Any] = {"device": "auto", "checkpoint_minutes": "auto", "legacy": []}
-        not_inherited["chat_version"] = Recipe.model_fields["chat_version"].default
+        not_inherited = {"device": "auto", "checkpoint_minutes": "auto", "legacy": [], "chat_version": NEW_CHAT_VERSION}
         default = str(earlier / CONFIG)
         overrides = not_inherited | overrides
     recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)

@@ -11,6 +11,7 @@ import yaml
 from conftest import HUNG, REPOSITORY, error_line, run
 
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.training.config import command_recipe
 from horovod_dpsgd.training.config.arguments import parser
 from horovod_dpsgd.training.config.command_recipe import read_recipe, recipe_of
 from horovod_dpsgd.training.config.recipe import Recipe
@@ -58,11 +59,16 @@ def test_the_last_value_wins(words):
         (20, 2, "--init-from {run} --output {run} --resume auto", (2, 1)),
         (20, 2, "--recipe mnist --init-from {run} --output {run} --resume auto", (2, 1)),
         (20, 2, "", (2, 1)),  # a program's default recipe may name an `init_from` too
+        (20, 2, "--recipe mnist --output {run}", (2, 1)),  # an elastic job continues its own folder
+        (20, 2, "--init-from {run} --output {run}", (2, 1)),
         (21, 2, "--output {run} --resume auto", (2, 1)),
         (21, 3, "--output {run} --resume auto", (2, 2)),
     ],
 )
-def test_a_stored_recipe_keeps_its_masks_unless_a_new_run_inherits_it(tmp_path, number, data_version, words, expected):
+def test_a_stored_recipe_keeps_its_masks_unless_a_new_run_inherits_it(
+    tmp_path, monkeypatch, number, data_version, words, expected
+):
+    monkeypatch.setattr(command_recipe, "is_elastic", lambda: "--resume" not in words)
     recipes = REPOSITORY / "benchmarks/cv/recipes"
     stored = yaml.safe_load(recipe_of(["--recipe=mnist", f"--init-from={tmp_path}"], recipes).text())
     del stored["chat_version"]
