@@ -72,7 +72,6 @@ class Recipe(BaseModel):
     _stored_run: Path | None = PrivateAttr(None)
     _is_model_inherited: bool = PrivateAttr(False)
     _is_topology_named: bool = PrivateAttr(False)
-    _is_compression_named: bool = PrivateAttr(False)
     _record_of_job: DataRecord | None = PrivateAttr(None)
     _trained_before: TrainedSamples | None = PrivateAttr(None)
 
@@ -293,15 +292,6 @@ class Recipe(BaseModel):
     @is_topology_named.setter
     def is_topology_named(self, value: bool) -> None:
         self._is_topology_named = value
-
-    @property
-    def is_compression_named(self) -> bool:
-        """Whether the command or the user's recipe names a compression. A stored recipe has one in any case."""
-        return self._is_compression_named
-
-    @is_compression_named.setter
-    def is_compression_named(self, value: bool) -> None:
-        self._is_compression_named = value
 
     @property
     def mixing(self) -> Mixing:

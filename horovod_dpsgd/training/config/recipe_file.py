@@ -61,7 +61,7 @@ def load(
         raise RecipeError(f"recipe {name_or_file!r} cannot be read (No such file or directory); known here: {known}")
     keys, lines = read(path, text)
     is_of_a_run = path.name == "config.yaml" or "format" in keys  # a copy under another name has that key too
-    names_compression = "compression" in overrides or ("compression" in keys and not is_of_a_run)
+    names_compression = "compression" in overrides or topology_choice.names_compression(keys)
     if is_new_run or (resumed and topology_choice.has_other_choice(keys, resumed)):
         keys.update(topology_choice.undone(keys))
     synthetic_lr = keys.pop("synthetic_lr", None)
@@ -101,7 +101,8 @@ def load(
         _keep_settled(keys, resumed)
     recipe = _validated(keys, places, elsewhere)
     recipe.is_model_inherited = recipe.has_model_file and is_of_a_run and "model" not in overrides
-    recipe.is_compression_named = names_compression
+    if is_new_run and recipe.auto_topology and not names_compression:
+        topology_choice.unpin_compression(recipe)
     return recipe
 
 

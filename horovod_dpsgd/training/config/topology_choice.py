@@ -12,6 +12,7 @@ These are all transitions, in the order in which a job passes them. Without `aut
     when, and by whom               function               from    to      what changes
     reading (`recipe_file`, `command_recipe`)
       a new run, an elastic resume  undone                 any     open    unedited values become "auto" again
+      a new run without compression unpin_compression      open    open    "none" enters `auto_choice`
       a resume                      kept                   any     same    "auto" stands for the stored values
       ... that sets a compression   pin_compression        any     same    the compression leaves `auto_keys`
       ... that names `matching`     withdraw_doubling      open    open    a provisional `doubling` is dropped
@@ -37,7 +38,7 @@ several `ranks_per_learner`. Otherwise it takes the first row that applies. Adam
     any has one rank                       a rank          matching      none, none
     others                                 a rank          hierarchical  4, 4
 
-The two rows that begin without compression keep a "none" that the user has named.
+The two rows that begin without compression keep a "none" that `auto_choice` lacks: the user may have named it.
 """
 
 import math
@@ -143,8 +144,7 @@ def _choose_anew(recipe: Recipe, node_of: Sequence[int], weights: int) -> None:
     """Choose as a new run would. But pairs that have been compressing go on with it, and keep their codec's state."""
     earlier = recipe.compression
     if "compression" in recipe.auto_keys:
-        pin_compression(recipe)  # "none" then leaves it to `_choose`
-        recipe.compression = "none"
+        unpin_compression(recipe)
     choice = {"topology": Matching.name} | _choose(recipe, node_of, weights)
     if choice.get("compression") == "none":
         choice["compression"] = earlier
@@ -168,7 +168,7 @@ def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, A
         return choice
 
     if min(sizes) == 1:
-        if recipe.compression == "none" and not recipe.is_compression_named:
+        if recipe.compression == "none" and "compression" in recipe.auto_choice:
             return {"compression": "none"}  # until the link has been measured
         return {"topology": _between_ranks(recipe, node_of)}
 
@@ -254,6 +254,13 @@ def undone(keys: Mapping[str, Any]) -> dict[str, Any]:
     return changes
 
 
+def names_compression(keys: Mapping[str, Any]) -> bool:
+    """Return whether a recipe file has a compression that no run has chosen."""
+    choice = keys.get("auto_choice")
+    chosen = choice.get("compression") if isinstance(choice, dict) else None
+    return "compression" in keys and keys["compression"] != chosen
+
+
 def has_other_choice(keys: Mapping[str, Any], stored: Recipe) -> bool:
     """Return whether a resumed run has replaced the choice in its recipe file, which an earlier run has written."""
     return any(keys.get(key) != getattr(stored, key) for key in ("topology", *UNSET))
@@ -282,3 +289,10 @@ def pin_compression(recipe: Recipe) -> None:
     """Make the compression of a resumed run the user's own, which also holds on other hosts."""
     recipe.auto_keys = [key for key in recipe.auto_keys if key != "compression"]
     recipe.auto_choice = {key: value for key, value in recipe.auto_choice.items() if key != "compression"}
+
+
+def unpin_compression(recipe: Recipe) -> None:
+    """Leave the compression to `settle`, on these hosts or on later ones. Until then there is none."""
+    recipe.compression = "none"
+    recipe.auto_keys = [key for key in recipe.auto_keys if key != "compression"]
+    recipe.auto_choice = recipe.auto_choice | {"compression": "none"}

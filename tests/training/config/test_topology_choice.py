@@ -110,12 +110,32 @@ def test_any_hosts_fit_their_compression_and_resume_with_it(tmp_path, hosts, opt
     assert run_on(hosts, tmp_path, command, 256) == run_on(hosts, tmp_path, "", 256) == expected
 
 
-def test_single_ranks_keep_the_none_of_a_users_recipe_but_not_that_of_a_stored_one(tmp_path):
-    own = tmp_path / "own.yaml"
-    own.write_text((REPOSITORY / "benchmarks/cv/recipes/fine-tune-resnet.yaml").read_text() + "compression: none\n")
-    assert run_on("ab", tmp_path, f"--recipe {own}", 32) == PAIRS
-    (tmp_path / "next").mkdir()
-    assert run_on("ab", tmp_path / "next", f"--recipe {tmp_path}/config.yaml", 32) == ("matching", 32, None)
+@pytest.mark.parametrize("first_hosts", ["aa", "ab"])
+@pytest.mark.parametrize(
+    ("first", "expected"),
+    [
+        ("--recipe fine-tune-resnet", ("doubling", 32, None)),
+        ("--recipe fine-tune-resnet --set compression=none", PAIRS),
+        ("--recipe {run}/own.yaml", PAIRS),
+    ],
+)
+@pytest.mark.parametrize(
+    ("folder", "then"),
+    [
+        (".", ""),
+        (".", "--recipe fine-tune-resnet"),
+        ("new", "--recipe {run}/config.yaml"),
+        ("new", "--init-from {run}"),
+    ],
+)
+def test_single_ranks_keep_a_named_none_on_other_hosts_and_in_later_runs(
+    tmp_path, first_hosts, first, expected, folder, then
+):
+    built_in = REPOSITORY / "benchmarks/cv/recipes/fine-tune-resnet.yaml"
+    (tmp_path / "own.yaml").write_text(built_in.read_text() + "compression: none\n")
+    (tmp_path / "new").mkdir()
+    assert run_on(first_hosts, tmp_path, first.format(run=tmp_path), "none") == PAIRS
+    assert run_on("abcd", tmp_path / folder, then.format(run=tmp_path), 32, keeps_learners=False) == expected
 
 
 @pytest.mark.parametrize("again", ["", "--recipe fine-tune-resnet"])
@@ -141,6 +161,8 @@ def test_a_run_that_has_never_measured_goes_on_as_it_began_on_hosts_with_other_n
     keys["auto_hosts"] = [f"{name}:{hosts.count(name)}" for name in "ab"]
     (tmp_path / "config.yaml").write_text(yaml.dump(keys))
     assert run_on(hosts, tmp_path, "", 64) == run_on(hosts.upper(), tmp_path, "", 64) == expected
+    if not chosen:  # such a run has not stored whether the user has named its "none"
+        assert run_on("abcd", tmp_path, "", 64, keeps_learners=False) == PAIRS
 
 
 def test_frozen_weights_do_not_count():
