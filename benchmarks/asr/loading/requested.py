@@ -41,11 +41,9 @@ def recordings(request: Request) -> Iterator[Requested]:
 
 
 def _kaldi_folders(path: Path) -> list[Path]:
-    """Return the data folder that a path is, or is a table of. A folder without recordings stands for those in it."""
+    """Return the data folder that a file is a table of, or those in and below a folder that has no recordings."""
     if not path.is_dir():
         return [path.parent] if _has_list(path.parent) and KALDI_FILE.fullmatch(path.name) else []
-    if _has_list(path):
-        return [path]
     found = set()
     has_recordings = False
     for folder, name in walk(path, lambda _error: None):  # `inputs` reports what cannot be read
@@ -56,7 +54,8 @@ def _kaldi_folders(path: Path) -> list[Path]:
     # A folder such as split4/1 repeats a part of the one that it is in
     outermost = sorted(folder for folder in found if found.isdisjoint(folder.parents))
     if outermost and has_recordings:
-        say(f"{path}: each recording is one input. For Kaldi's utterances, name a data folder such as {outermost[0]}")
+        table = next(filter(os.path.lexists, (outermost[0] / name for name in KALDI_LISTS)))
+        say(f"{path}: each recording is one input. For Kaldi's utterances, name {table}")
         return []
     return outermost
 

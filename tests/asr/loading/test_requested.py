@@ -25,7 +25,7 @@ def found(*paths):
     return [(each.name, each.path.name, part.begin, part.end, part.channel) for each, part in samples], skipped
 
 
-@pytest.mark.parametrize("names", [[""], ["wav.scp"], ["segments", "utt2spk", "wav.scp"]])
+@pytest.mark.parametrize("names", [["wav.scp"], ["segments", "utt2spk", "wav.scp"]])
 def test_each_segment_is_one_input(data, names):
     write(data / "segments", "u1 one 0 2\nu2 two 1 -1\nu3 three 0 1\n")
     expected = [("u1", "talk.wav", 0, 2, 2), ("u2", "near.wav", 1, None, None)]
@@ -34,16 +34,18 @@ def test_each_segment_is_one_input(data, names):
 
 def test_recordings_in_a_folder_keep_their_paths_and_are_read_once(data):
     write(data / "new.wav", "")
-    samples, skipped = found(data)
+    samples, skipped = found(data / "wav.scp", data)
     assert [name for name, *_ in samples] == ["one", "data/eval/near.wav", "data/eval/new.wav"] and not skipped
 
 
-def test_tables_in_subfolders_count_only_if_the_folder_has_no_recordings(data):
+def test_the_tables_in_a_folder_count_only_if_it_has_no_recordings(data, capsys):
     write(data / "segments", "u1 one 0 2\nu2 two 1 2\n")
     whole = [("data/eval/near.wav", "near.wav", 0, None, None), ("data/new.wav", "new.wav", 0, None, None)]
+    assert found(data) == (whole[:1], []) and f"name {data}/wav.scp" in capsys.readouterr().err
     assert found("data") == (whole, [])
     Path("data/new.wav").unlink()
     (data / "near.wav").unlink()
+    assert found(data)[0][0] == ("u1", "talk.wav", 0, 2, 2)
     write(Path("data/utt20"), "")  # a recording without a suffix, named like Kaldi's utt2spk
     samples, _ = found("data")
     assert {name for name, *_ in samples} - {"u2"} == {"u1", "data/utt20"}
