@@ -117,7 +117,8 @@ class Run:
     @cached_property
     def facts(self) -> dict[str, Any]:
         """The run's recipe, flattened, with its data and learners; topology is None if the algorithm has none."""
-        return dict(_flat(self.config)) | {key: self.result[key] for key in ("data", "learners", "topology")}
+        config = {key: value for key, value in self.config.items() if key != "auto_choice"}  # it copies other keys
+        return dict(_flat(config)) | {key: self.result[key] for key in ("data", "learners", "topology")}
 
     @property
     def settings(self) -> tuple[Any, ...]:

@@ -34,6 +34,12 @@ def test_rows_are_told_apart_by_what_they_differ_in(tmp_path):
     assert names == ["warmup 10: DPSGD, complete", "warmup 25: DPSGD, complete"]
 
 
+def test_the_record_of_what_auto_has_chosen_is_no_difference(tmp_path):
+    old = write_run(tmp_path / "old", seed=0, auto_choice={"topology": "matching"})
+    new = write_run(tmp_path / "new", seed=0, auto_choice={"topology": "matching", "compression": "none"})
+    assert Comparison([old, new]).differing == []
+
+
 def test_runs_that_differ_in_more_than_the_seed_do_not_share_a_row(tmp_path):
     loaded = [write_run(tmp_path / f"{momentum}", seed=int(momentum), momentum=momentum) for momentum in (0.0, 0.9)]
     assert len(table.comparison(loaded).splitlines()) == 4
