@@ -227,16 +227,23 @@ def _uses_state_dict(code: str) -> bool:
 
 def copy_files(folder: Path, target: Path) -> None:
     """Copy a run's export folder, without the files that only this package reads."""
-
-    def internal(parent: str, _names: list[str]) -> list[str]:
-        return [TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS] if Path(parent) == folder else []
-
     if folder.resolve() == target.resolve():
         raise UserError(f"{target} holds the run's own files: choose another folder")
     try:
-        shutil.copytree(folder, target, ignore=internal, copy_function=copy_file, dirs_exist_ok=True)
+        _copy_folder(folder, target, without=(TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS))
     except OSError as error:
         raise UserError(f"cannot copy {folder} to {target}: {error}") from error
+
+
+def _copy_folder(folder: Path, target: Path, without: tuple[str, ...] = ()) -> None:
+    """`shutil.copytree` would also copy the permissions, and a run may be write-protected."""
+    paths = [path for path in folder.iterdir() if path.name not in without]
+    target.mkdir(parents=True, exist_ok=True)
+    for path in paths:
+        if path.is_dir():
+            _copy_folder(path, target / path.name)
+        else:
+            copy_file(path, target / path.name)
 
 
 def copy_file(source: Path | str, target: Path | str) -> None:
