@@ -5,6 +5,7 @@ pass instead. Only buffers of the state dict are sent, and usually not BatchNorm
 
 DDP also broadcasts before a step's first pass inside `no_sync()`. One rank may run such a pass alone, so that broadcast
 takes place in the step before it. The buffers change only in the pass, since the script may read each rank's own first.
+This misses what rank 0 writes in between. So it ends after the first step in which all ranks have accumulated.
 """
 
 from collections.abc import Iterator
@@ -19,6 +20,8 @@ from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.pytorch import ddp, devices
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
 from horovod_dpsgd.pytorch.tensors import is_writable, version
+
+BROADCAST = "the broadcast of buffers"  # in stall messages
 
 
 def shared_buffers(module: nn.Module, with_statistics: bool = False) -> dict[str, Tensor]:
@@ -59,6 +62,8 @@ class BufferBroadcast:
         self._around = around
         self._with_statistics = with_statistics
         self._is_due = True
+        self._has_accumulated = False  # this rank, since the last step
+        self._do_all_accumulate = False
         self._versions_at_step = self._versions()
         self._received: dict[str, Tensor] = {}  # in the last step
         self._last_pass = gradients.last_pass  # that a broadcast has followed
@@ -68,7 +73,8 @@ class BufferBroadcast:
         if not (self.module.training and torch.is_grad_enabled()) or devices.is_capturing():
             return
         is_synchronized = getattr(self._around, "would_synchronize", True) and not self._gradients.is_paused
-        may_be_alone = self._around is not None and not is_synchronized
+        may_be_alone = self._around is not None and not (is_synchronized or self._do_all_accumulate)
+        self._has_accumulated |= not is_synchronized
         if self._is_due and may_be_alone and self._versions() == self._versions_at_step:
             for name, values in self._received.items():
                 self.module.get_buffer(name).data.copy_(values)
@@ -79,11 +85,14 @@ class BufferBroadcast:
 
     def before_step(self) -> None:
         """Broadcast for the next pass, which may be inside `no_sync()`."""
-        if self._around is None or not self._is_due:
+        has_accumulated = self._has_accumulated
+        self._has_accumulated = False
+        if self._around is None or self._do_all_accumulate or not self._is_due:
             return
         self._versions_at_step = self._versions()
         self._received = {}
         if self._gradients.are_all_in(Phase.BUFFERS):
+            self._do_all_accumulate = all(self._gradients.ranks.gather(has_accumulated, BROADCAST))
             self._received = {name: buffer.clone() for name, buffer in self._common().items()}
             self._send(self._received)
 
@@ -123,7 +132,7 @@ class BufferBroadcast:
         """Return the buffers that have the same shape on all ranks. Collective."""
         buffers = shared_buffers(self.module, self._with_statistics)
         own_layout = {(name, buffer.shape, buffer.dtype) for name, buffer in buffers.items()}
-        common = set.intersection(*self._gradients.ranks.gather(own_layout, "the broadcast of buffers"))
+        common = set.intersection(*self._gradients.ranks.gather(own_layout, BROADCAST))
         return {name: buffers[name].data for name, _, _ in sorted(common)}  # a graph may have saved the buffer
 
     def _send(self, buffers: dict[str, Tensor]) -> None:

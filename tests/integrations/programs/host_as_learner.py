@@ -142,6 +142,13 @@ def check_buffers_that_change_between_steps():
     with model.no_sync():
         model(torch.zeros(1, 8))
     assert not model.module.center.any()
+    model(batches(2)[0]).backward()
+    optimizer.step()
+    if RANK == 0:
+        model.module.center.data.fill_(2)  # which PyTorch does not count as a write
+    with model.no_sync():
+        model(torch.zeros(1, 8))
+    assert model.module.center.unique() == 1
     optimizer.close()
 
 
