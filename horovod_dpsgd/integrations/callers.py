@@ -166,13 +166,13 @@ def _is_past(other: Record, own: Record, is_of_learner: bool, was_missed: bool) 
         is_of_learner: Whether that rank needs this one for its backward passes.
         was_missed: Whether the call has lacked a rank before.
     """
-    if other.collectives > own.collectives:
-        return True
+    if other.collectives != own.collectives:  # an old record may count the calls of an earlier process group
+        return other.collectives > own.collectives
     # The script's own collective calls. Their count is gone with the process group
     if distributed.is_initialized() and other.script.collectives > own.script.collectives:
         return True
     if is_of_learner and other.call == BACKWARD:  # it waits for this rank, unless it is still behind
-        return other.collectives == own.collectives and other.script.steps >= own.script.steps
+        return other.script.steps >= own.script.steps
     # More steps alone prove nothing, after a skipped step or in an asynchronous job
     is_stuck = "step()" in (other.call, other.call_in_subgroup)
     return other.script.steps > own.script.steps and (was_missed or is_stuck)

@@ -11,7 +11,8 @@ import torch
 from conftest import REPOSITORY, find_program
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.integrations import process_group, warn_if_older
+from horovod_dpsgd.integrations import callers, process_group, warn_if_older
+from horovod_dpsgd.job.whereabouts import Record, Script
 
 
 def files(folder: Path) -> set[str]:
@@ -70,6 +71,15 @@ def test_trainer_never_divides_a_loss_by_zero_labels(tmp_path, labels, divisor):
     trainer = Trainer(torch.nn.Linear(1, 1), arguments, compute_loss_func=print)
     trainer.__class__ = _Decentralized  # `decentralized` would start a process group
     assert trainer.get_batch_samples(iter([{"labels": torch.tensor([labels])}]), 1, "cpu")[1] == divisor
+
+
+@pytest.mark.parametrize(("collectives", "is_past"), [(4, False), (5, True)])
+def test_calls_in_an_earlier_process_group_do_not_put_a_rank_ahead(collectives, is_past):
+    """After accelerate's `end_training`, the next trial of a script counts its calls from zero."""
+    own = Record(Script(collectives=1), "", collectives=5, steps=0)
+    other = Record(Script(collectives=9), "", collectives, steps=0)
+    with mock.patch.object(callers.distributed, "is_initialized", return_value=True):
+        assert callers._is_past(other, own, is_of_learner=False, was_missed=False) == is_past
 
 
 def test_lightning_is_refused_in_an_elastic_job(monkeypatch):
