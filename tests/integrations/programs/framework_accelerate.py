@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import io
 import sys
+import time
 from itertools import chain, islice
 from pathlib import Path
 from unittest import mock
@@ -20,6 +21,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+from horovod_dpsgd.job import whereabouts
 from horovod_dpsgd.script.warnings import log
 from tests.support import problems
 from tests.support.forms import run_example
@@ -170,3 +172,21 @@ scaled.backward(net(torch.ones(3)).sum() * (torch.inf if learners.rank == 0 else
 optimizer.step()
 scheduler.step()
 assert learners.gather(plain.param_groups[0]["lr"]) == [1.0, 0.25], "a schedule waits after an overflow"
+
+unequal = DecentralizedAccelerator(asynchronous=True)
+net = nn.Linear(3, 1)
+net, optimizer = unequal.prepare(net, torch.optim.SGD(net.parameters(), lr=0.1))
+for _ in range(1 + 2 * learners.rank):
+    unequal.backward(net(torch.ones(3)).sum())
+    optimizer.step()
+with mock.patch.multiple(whereabouts, TELL_AFTER=0.01, LISTEN_EVERY=0.01):
+    if learners.rank == 1:  # rank 0 waits in the save, and hears that this one has taken more steps
+        while not any(record.call == "save_state()" for record in learners.whereabouts.records().values()):
+            learners.whereabouts.answer_peers()
+            time.sleep(0.01)
+        time.sleep(0.2)
+    unequal.save_state(FOLDER / "unequal")
+assert (FOLDER / "unequal" / "learner_1.pt").exists()
+with unequal.averaged():
+    torch.testing.assert_close(load_file(FOLDER / "unequal" / "model.safetensors"), dict(net.state_dict()))
+unequal.free_memory()
