@@ -89,10 +89,6 @@ class PreparedModel:
                 return OF_DDP[name]
             raise
 
-    def named_modules(self, *args: Any, **kwargs: Any) -> Any:
-        """A search by type among a model's modules must find the model itself."""
-        return self._dpsgd_parts.placed.named_modules(*args, **kwargs)
-
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Load a state of the model, or one that DDP has saved."""
         if not (state_dict and all(key.startswith(PREFIX) for key in state_dict)):

@@ -221,6 +221,7 @@ def check_scripts_for_the_model_without_a_wrapper(options):
     model, optimizer = accelerator.prepare(module, adamw(module))
     assert isinstance(model, nn.Sequential)
     assert model.train().module is accelerator.unwrap_model(model) is module
+    assert next(model.modules()) is model  # or `if each is not self` would count the model twice
     model.temperature = 2
     assert module.temperature == 2
     assert model.state_dict().keys() == get_model_state_dict(model).keys() == module.state_dict().keys()
