@@ -8,6 +8,7 @@ also suits tracers and compilers. Training does not depend on which of the two a
 import copy
 import functools
 import operator
+from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, NamedTuple, NoReturn
@@ -15,6 +16,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import nn
 from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
+from torch.utils import _pytree as pytree
 
 PREFIX = "module."  # of the keys in DDP's state dict
 
@@ -50,6 +52,29 @@ OF_DDP = {
     "join": _refuse_join,
     "join_hook": _refuse_join,
 }
+
+
+class _State(OrderedDict[str, Any]):
+    """A state dict that also answers to DDP's keys. timm's ModelEma asks for these if a model has a `module`."""
+
+    def __missing__(self, key: str) -> Any:
+        name = str(key).removeprefix(PREFIX)
+        if name not in self:
+            raise KeyError(key)
+        return self[name]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """In copies and pickles it is an ordinary one, which loads without this library."""
+        return OrderedDict, *super().__reduce__()[1:]
+
+
+# Otherwise PyTorch would take it for a leaf
+pytree.register_pytree_node(
+    _State,
+    lambda state: (list(state.values()), list(state)),
+    lambda values, keys: OrderedDict(zip(keys, values, strict=True)),
+    flatten_with_keys_fn=lambda state: ([(pytree.MappingKey(k), v) for k, v in state.items()], list(state)),
+)
 
 
 class PreparedModel:
@@ -88,6 +113,15 @@ class PreparedModel:
             if name in OF_DDP:
                 return OF_DDP[name]
             raise
+
+    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
+        """Return the model's state, as a `_State` unless the caller or the model has chosen another dictionary."""
+        state = self._dpsgd_parts.placed.state_dict(*args, **kwargs)
+        if args or kwargs.get("destination") is not None or type(state) is not OrderedDict:
+            return state
+        result = _State(state)
+        vars(result).update(vars(state))
+        return result
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Load a state of the model, or one that DDP has saved."""

@@ -13,6 +13,7 @@ from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict
+from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
@@ -227,6 +228,16 @@ def check_scripts_for_the_model_without_a_wrapper(options):
     assert model.state_dict().keys() == get_model_state_dict(model).keys() == module.state_dict().keys()
     model.load_state_dict({f"module.{name}": torch.ones_like(t) / 4 for name, t in model.state_dict().items()})
     assert module[1].bias.unique() == 0.25
+    state = model.state_dict()
+    assert state["module.1.bias"] is state["1.bias"]  # as timm's ModelEma asks a model that has a `module`
+    with pytest.raises(KeyError, match=r"module\.2\.bias"):
+        state["module.2.bias"]
+    assert len(tree_leaves(state)) == len(state)
+    file = io.BytesIO()
+    torch.save(state, file)
+    loaded = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    assert loaded.keys() == state.keys()
+    assert loaded._metadata == module.state_dict()._metadata
     assert copy.deepcopy(model).module is not module
     file = io.BytesIO()
     torch.save(model, file)
