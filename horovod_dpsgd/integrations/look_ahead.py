@@ -13,7 +13,7 @@ FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 
 
 def will_prepare_optimizer() -> bool:
-    """Return whether a function that is running now does that in a later line. It is a guess, by the names."""
+    """Return whether a running function does that in a later line, or calls one that does. It is a guess, by names."""
     stack = traceback.walk_stack(sys._getframe())
     return any(_prepares_after(frame.f_code.co_filename, line) for frame, line in stack)
 
@@ -27,7 +27,10 @@ def _prepares_after(file: str, line: int) -> bool:
     functions = [node for node in ast.walk(tree) if isinstance(node, FUNCTIONS)]
     around = [each for each in functions if each.lineno <= line <= (each.end_lineno or each.lineno)]
     scope = around[-1] if around else tree  # `ast.walk` yields inner nodes last
-    return any(call.lineno > line and PREPARES_OPTIMIZER.search(ast.unparse(call)) for call in _calls_in(scope))
+    later = [call for call in _calls_in(scope) if call.lineno > line]
+    names = {ast.unparse(call.func).rpartition(".")[2] for call in later}
+    inside = [call for each in functions if each.name in names for call in _calls_in(each)]
+    return any(PREPARES_OPTIMIZER.search(ast.unparse(call)) for call in later + inside)
 
 
 def _calls_in(scope: ast.AST) -> Iterator[ast.Call]:

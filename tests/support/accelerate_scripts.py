@@ -335,11 +335,19 @@ def check_a_search_for_the_learning_rate_comes_first(options):
     accelerator = start(options)
     model = accelerator.prepare(nn.Linear(4, 4))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    accelerator.backward(model(batch(0)).sum())
-    with mock.patch.object(unprepared, "_warn_once") as warn:
-        optimizer.step()
-    assert warn.called and distinct(model.parameters()) == 2
-    accelerator.prepare(optimizer)
+
+    def search():
+        accelerator.backward(model(batch(0)).sum())
+        with mock.patch.object(unprepared, "_warn_once") as warn:
+            optimizer.step()
+        assert warn.called and distinct(model.parameters()) == 2
+
+    def fit():
+        search()
+        accelerator.prepare(optimizer)
+
+    search()
+    fit()
     assert distinct(model.parameters()) == 1
     accelerator.free_memory()
 
