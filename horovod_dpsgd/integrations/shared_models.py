@@ -98,7 +98,17 @@ class SharedModels:
 
     @property
     def _members(self) -> list[list[int]]:
-        return subgroups.members(self.job.node_of, self._options.get("ranks_per_learner"))
+        return subgroups.members(self.job.node_of, self._ranks_per_learner)
+
+    @property
+    def _ranks_per_learner(self) -> subgroups.RanksPerLearner:
+        """The option, if it fits the job. Only an optimizer refuses it, since a script may evaluate on fewer ranks."""
+        wanted: subgroups.RanksPerLearner = self._options.get("ranks_per_learner")
+        if wanted == "host":
+            fits = subgroups.are_hosts_equal(self.job.node_of)
+        else:
+            fits = isinstance(wanted, int) and wanted > 0 and self.job.size % wanted == 0
+        return wanted if fits else None
 
     def averages_over_job(self, module: nn.Module) -> bool:
         """Return whether any optimizer may train this prepared module."""
@@ -152,7 +162,7 @@ class SharedModels:
         job = self.job
         _remove_dropped(job, module)
         self._is_ssgd = choice.wants_ssgd(job)  # its optimizer averages the gradients
-        members = choice.choose_members(job, self._options.get("ranks_per_learner"))
+        members = choice.choose_members(job, self._ranks_per_learner)
         _broadcast(module, job)
         if self._is_ssgd or len(members) == job.size:
             return

@@ -352,6 +352,14 @@ def check_a_search_for_the_learning_rate_comes_first(options):
     accelerator.free_memory()
 
 
+def check_an_evaluation_runs_on_ranks_that_make_no_learners():
+    accelerator = start({"ranks_per_learner": 8})
+    model = accelerator.prepare(nn.Linear(4, 4))
+    with pytest.raises(ValueError, match="ranks_per_learner=8 does not divide"):
+        accelerator.prepare(adamw(model))
+    accelerator.free_memory()
+
+
 def check_gradients_that_nobody_averages_are_reported(options):
     for way in ("plain", "inside", "beside", "by hand", "ignored"):
         accelerator = start(options)
