@@ -13,6 +13,7 @@ from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict
+from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
@@ -221,11 +222,22 @@ def check_scripts_for_the_model_without_a_wrapper(options):
     model, optimizer = accelerator.prepare(module, adamw(module))
     assert isinstance(model, nn.Sequential)
     assert model.train().module is accelerator.unwrap_model(model) is module
+    assert next(model.modules()) is model  # or `if each is not self` would count the model twice
     model.temperature = 2
     assert module.temperature == 2
     assert model.state_dict().keys() == get_model_state_dict(model).keys() == module.state_dict().keys()
     model.load_state_dict({f"module.{name}": torch.ones_like(t) / 4 for name, t in model.state_dict().items()})
     assert module[1].bias.unique() == 0.25
+    state = model.state_dict()
+    assert state["module.1.bias"] is state["1.bias"]  # as timm's ModelEma asks a model that has a `module`
+    with pytest.raises(KeyError, match=r"module\.2\.bias"):
+        state["module.2.bias"]
+    assert len(tree_leaves(state)) == len(state)
+    file = io.BytesIO()
+    torch.save(state, file)
+    loaded = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    assert loaded.keys() == state.keys()
+    assert loaded._metadata == module.state_dict()._metadata
     assert copy.deepcopy(model).module is not module
     file = io.BytesIO()
     torch.save(model, file)
@@ -323,12 +335,28 @@ def check_a_search_for_the_learning_rate_comes_first(options):
     accelerator = start(options)
     model = accelerator.prepare(nn.Linear(4, 4))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    accelerator.backward(model(batch(0)).sum())
-    with mock.patch.object(unprepared, "_warn_once") as warn:
-        optimizer.step()
-    assert warn.called and distinct(model.parameters()) == 2
-    accelerator.prepare(optimizer)
+
+    def search():
+        accelerator.backward(model(batch(0)).sum())
+        with mock.patch.object(unprepared, "_warn_once") as warn:
+            optimizer.step()
+        assert warn.called and distinct(model.parameters()) == 2
+
+    def fit():
+        search()
+        accelerator.prepare(optimizer)
+
+    search()
+    fit()
     assert distinct(model.parameters()) == 1
+    accelerator.free_memory()
+
+
+def check_an_evaluation_runs_on_ranks_that_make_no_learners():
+    accelerator = start({"ranks_per_learner": 8})
+    model = accelerator.prepare(nn.Linear(4, 4))
+    with pytest.raises(ValueError, match="ranks_per_learner=8 does not divide"):
+        accelerator.prepare(adamw(model))
     accelerator.free_memory()
 
 

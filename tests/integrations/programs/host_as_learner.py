@@ -142,6 +142,13 @@ def check_buffers_that_change_between_steps():
     with model.no_sync():
         model(torch.zeros(1, 8))
     assert not model.module.center.any()
+    model(batches(2)[0]).backward()
+    optimizer.step()
+    if RANK == 0:
+        model.module.center.data.fill_(2)  # which PyTorch does not count as a write
+    with model.no_sync():
+        model(torch.zeros(1, 8))
+    assert model.module.center.unique() == 1
     optimizer.close()
 
 
@@ -629,6 +636,7 @@ if (KIND, HOSTS) == ("accelerate", 1):
     accelerate_scripts.check_scripts_for_the_model_without_a_wrapper(OPTIONS)
     accelerate_scripts.check_a_model_is_prepared_again_after_free_memory(OPTIONS)
     accelerate_scripts.check_models_that_are_not_shared(OPTIONS)
+    accelerate_scripts.check_an_evaluation_runs_on_ranks_that_make_no_learners()
     accelerate_scripts.check_unequal_numbers_of_passes_inside_no_sync(OPTIONS)
 if (KIND, HOSTS) == ("trainer", 2):
     as_of_0_10_0(Path(f"converted-0/checkpoint-{SAVED}"))
