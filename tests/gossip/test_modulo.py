@@ -137,6 +137,22 @@ def test_grids_fit_the_first_exchanges_and_keep_up_with_a_warm_up(ratio, size, s
     assert min(useful) > 0.3 and sum(useful) / len(useful) > 0.6, useful
 
 
+@pytest.mark.parametrize(("size", "steps"), [(3, 40), slow(7, 120)])
+def test_a_movement_that_all_share_does_not_stop_the_averages_of_learners_that_miss_turns(size, steps):
+    distances = []
+    for shared in (0, 0.03):
+        job = Job(size, 16, shapes=[(100, 100)], groups=[0], extrapolates=False)
+        job.start()
+        drift = shared * torch.randn(100, 100)
+        for _ in range(steps):
+            job.disturb(1e-3)
+            for (p,) in job.weights:
+                p.add_(drift)
+            job.exchange(1)
+        distances.append(job.distance())
+    assert distances[1] < 1.3 * distances[0]
+
+
 def test_a_jump_of_all_learners_costs_each_chunk_only_one_exchange():
     job = Job(size=2, ratio=2)
     job.train(3, 0)

@@ -26,9 +26,9 @@ def next_scales(scales: Tensor, distance: Tensor) -> Tensor:
     return torch.maximum(wanted, least).round_().clamp_(max=255).to(torch.uint8)
 
 
-def widened(scales: Tensor, growth: Tensor) -> Tensor:
-    """Return the scales for a squared distance that has grown by so much."""
-    octaves = distance_of(scales).square_().add_(growth).log2_()
+def widened(squares: Tensor, growth: Tensor) -> Tensor:
+    """Return the scales for squared distances that have grown by so much."""
+    octaves = (squares + growth).log2_()
     return octaves.mul_(2).sub_(4 * FINEST).round_().clamp_(0, 255).to(torch.uint8)
 
 

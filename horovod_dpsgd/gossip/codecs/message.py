@@ -12,6 +12,7 @@ from horovod_dpsgd.gossip.codecs.chunks import PADDING
 from horovod_dpsgd.gossip.codecs.grids import grid_of
 
 LEVELS = 16  # of a code
+WIDENED = 2  # the bit of a probe that says that the scale is a guess from the movement, and not measured
 # A weight counts as zero below DEAD_WEIGHT, but that limit is kept between these fractions of the grid. The fine grids
 # of a warm-up would otherwise lift dead weights above the limit of each next grid
 DEAD_WEIGHT = 5e-7
@@ -31,6 +32,10 @@ class Message(NamedTuple):
     scales: Tensor
     codes: Tensor
     has_zeros: Tensor  # a copy of the lowest bit of each probe: 1 if the codes of the chunk mark its zeros
+
+    @property
+    def is_widened(self) -> Tensor:
+        return self.probes.view(torch.int32) & WIDENED > 0
 
     def to(self, device: torch.device) -> Message:
         return Message(*(part.to(device, non_blocking=True) for part in self))
@@ -82,6 +87,7 @@ def compare(sent: Message, received: Message, sees_below_grid: bool) -> tuple[Te
     in_steps = (variance - ROUNDING_VARIANCE).clamp_(min=0).sqrt_()
     if sees_below_grid:
         in_steps = torch.maximum(in_steps, variance.clamp(max=SPARSE_VARIANCE).mul_(math.sqrt(math.pi / 2)))
+        in_steps.masked_fill_(levels <= 2, 0)  # such unlike grids have too few bits in common to show anything
     distance = in_steps * grid_of(coarser)
     # Codes that have wrapped around only give a lower bound. The probe gives the magnitude, as after a load. Twice
     # that keeps up with a distance that is still growing, as in a warm-up

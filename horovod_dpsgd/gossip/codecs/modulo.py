@@ -48,7 +48,7 @@ from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES, Codec, Messages
 from horovod_dpsgd.gossip.codecs.extrapolation import Extrapolation, copy_past
 from horovod_dpsgd.gossip.codecs.grids import FINEST as FINEST
 from horovod_dpsgd.gossip.codecs.grids import distance_of, grid_of
-from horovod_dpsgd.gossip.codecs.message import LEVELS, Message, compare, dead_marks, packed, unpacked
+from horovod_dpsgd.gossip.codecs.message import LEVELS, WIDENED, Message, compare, dead_marks, packed, unpacked
 from horovod_dpsgd.gossip.codecs.movement import MASKED, Movement
 from horovod_dpsgd.gossip.codecs.runaway import RunawayCheck
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
@@ -149,7 +149,8 @@ class ModuloCodec(Codec):
         weight_classes = self._divide(urgencies)
         if weight_classes == self._classes:
             return
-        self._for_all_chunks(weights, lambda run, values: self._movement.note([run], values))
+        squares = grids.measured_squares(self._scales)
+        self._for_all_chunks(weights, lambda run, values: self._movement.note([run], values, squares[run]))
         distances = self.distances()
         self._lay_out(weight_classes)
         self.start(weights)
@@ -169,7 +170,8 @@ class ModuloCodec(Codec):
 
         A chunk that has not been exchanged yet has a distance near 0, and would make a plain mean too small.
         """
-        squares = (grids.measured_squares(self._scales) + self._movement.growth()).cpu().double().numpy()
+        measured = grids.measured_squares(self._scales)
+        squares = (measured + self._movement.growth(measured)).cpu().double().numpy()
         weighted, total = np.zeros((2, len(self._sizes)))
         for index, run in self.chunks.spans():
             weighted[index] += np.square(squares[run]).sum()
@@ -231,17 +233,21 @@ class ModuloCodec(Codec):
             message = target.to(self._signs.device)
             values = torch.cat([self.chunks.read(weights, run) for run in runs])
             measured = torch.cat([self._scales[run] for run in runs])
-            widened = grids.widened(measured, self._movement.note(runs, values))
+            distance = distance_of(measured)
+            squares = distance.square()
+            widened = grids.widened(squares, self._movement.note(runs, values, squares))
             exponents = message.scales.copy_(measured if self._rounds_as_format_20 else widened) >> 2
             grid = grid_of(exponents)
             marks = (values == 0).view(torch.uint8) if self._rounds_as_format_20 else dead_marks(values, grid)
             message.codes.copy_(packed(marks))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
             # Not the wider scales: large updates must not raise the limit of their own prediction
-            self._extrapolation.apply(exchange, rows, values, distance_of(measured))
+            self._extrapolation.apply(exchange, rows, values, distance)
             torch.threshold_(values, MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
-            message.probes.copy_(values[:, :1]).view(torch.uint8)[:, :1].bitwise_and_(0xFE).add_(has_zeros)
+            lowest_byte = message.probes.copy_(values[:, :1]).view(torch.uint8)[:, :1]
+            lowest_byte.bitwise_and_(0xFE if self._rounds_as_format_20 else 0xFE - WIDENED).add_(has_zeros)
+            lowest_byte.add_(message.scales > measured, alpha=WIDENED)
             # Offsets of a third keep tiny weights away from a step of the grid. These two make all grids nested
             offsets = torch.where(exponents % 2 == 0, LEVELS / 3, 2 * LEVELS / 3)
             codes = values.div_(grid).add_(offsets).floor_().int().to(torch.uint8)
@@ -266,8 +272,9 @@ class ModuloCodec(Codec):
                 for run, of_run in zip(runs, difference.split(sizes), strict=True):
                     self.chunks.add(weights, run, of_run, share)
                     self._note_correction(upcoming, run, of_run, share)
-                # A widened grid is dropped again, as it is far too coarse if all learners have loaded the same weights
-                before = torch.where(sent.scales > measured, measured, torch.maximum(sent.scales, received.scales))
+                # Neither partner keeps a widened grid, which is far too coarse if both have moved alike
+                is_guess = (sent.scales > measured) | (received.is_widened & (not self._rounds_as_format_20))
+                before = torch.where(is_guess, measured, torch.maximum(sent.scales, received.scales))
                 scales.append(grids.next_scales(before, distance))
             torch._foreach_copy_([self._scales[run] for run in runs], torch.stack(scales).amax(0).split(sizes))
             self._movement.end_interval(runs)

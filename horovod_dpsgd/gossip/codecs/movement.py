@@ -2,7 +2,9 @@
 
 A grid knows only the distance at the chunk's last exchange. That says nothing before the first one, and too little in a
 warm-up. But partners cannot be much further apart than they have moved. So if a chunk has moved by m, where it usually
-moves by u, the squared distance may have grown by 2 (m^2 - u^2). That is an upper limit: partners also move alike.
+moves by u, the squared distance may have grown by 2 (m^2 - u^2). That is an upper limit: partners also move alike. If
+they are much closer than u, most of their movement is shared, and their distance grows only in proportion to it.
+Otherwise a chunk that has missed a turn, and so has moved twice as far, would get a far too wide grid.
 """
 
 from collections.abc import Iterator, Sequence
@@ -62,14 +64,17 @@ class Movement:
         columns.latest.copy_(columns.first)
         self.is_started = True
 
-    def note(self, runs: Sequence[slice], values: Tensor) -> Tensor:
+    def note(self, runs: Sequence[slice], values: Tensor, squares: Tensor) -> Tensor:
         """Note the present values of these chunks, and return by how much their squared distance may have grown.
 
         The result does not depend on earlier calls, so a resumed learner repeats its message exactly.
+
+        Args:
+            squares: Their squared distances at the last exchange.
         """
         with self._changing(runs) as columns:
             columns.latest.copy_(self._sketch(values))
-        return self._growth(columns)
+        return self._growth(columns, squares)
 
     def end_interval(self, runs: Sequence[slice]) -> None:
         """Note that an exchange has measured the distance of these chunks."""
@@ -78,9 +83,9 @@ class Movement:
             columns.first.copy_(columns.latest)
             columns.assumed.zero_()
 
-    def growth(self) -> Tensor:
+    def growth(self, squares: Tensor) -> Tensor:
         """Return the result of `note` for all chunks, as they were last seen."""
-        return self._growth(Columns.of(self._table))
+        return self._growth(Columns.of(self._table), squares)
 
     def assume(self, growth: Tensor | float, usual: Tensor | float) -> None:
         """Take a guess of how the squared distances have grown before `start`, and of the usual movement."""
@@ -100,8 +105,10 @@ class Movement:
         sums = (columns.latest - columns.first).square_().sum(1, keepdim=True).nan_to_num_(0, 0)
         return sums.div_(len(self._signs)).add_(columns.assumed)
 
-    def _growth(self, columns: Columns) -> Tensor:
-        return self._moved(columns).sub_(columns.usual, alpha=TOLERANCE).clamp_(min=0).mul_(2)
+    def _growth(self, columns: Columns, squares: Tensor) -> Tensor:
+        excess = self._moved(columns).sub_(columns.usual, alpha=TOLERANCE).clamp_(min=0)
+        per_movement = (squares / columns.usual).nan_to_num_(2).clamp_(max=2)
+        return excess.mul_(per_movement)
 
     def _sketch(self, values: Tensor) -> Tensor:
         """Return a random projection, which unlike a sample also finds the few rows that a table has trained."""
