@@ -105,6 +105,16 @@ def test_a_silent_or_slow_partner_delays_nobody_else(monkeypatch, soak, compress
 
 
 @pytest.mark.costly
+def test_a_pair_on_a_slow_link_does_not_leave_the_third_learner_out(monkeypatch):
+    """An average takes about three steps. Nobody waits for more than four of them."""
+    job = Job(monkeypatch, 1, "none", [0.1] * 3, lambda *_: (4 * WHOLE, 0.005))
+    job.run(20)
+    for learner in job.living:
+        averages = [at for at in learner.network.averaged_at if at > 2]
+        assert max(b - a for a, b in pairwise([2, *averages, job.now])) < 1.3
+
+
+@pytest.mark.costly
 def test_learners_of_equal_speed_average_the_same_share_in_the_same_round(monkeypatch):
     job = Job(monkeypatch, 0, 64, [0.1, 0.1, 0.1, 0.13], lambda *_: (1e9, 1e-4))
     job.run(8)

@@ -6,6 +6,7 @@ stale. An answer is kept until its receipt arrives, so that an exchange can be f
 If two learners send each other whole copies at the same moment, each request is the other's answer. Over a slow link
 they always do, since an answer that is a whole transfer newer than its request would set its sender back by half of
 the training in between. So a learner sends only an invitation, which a partner accepts if it is free, or declines.
+It then invites that learner next: two that become free together could otherwise leave a third one out for long.
 """
 
 from __future__ import annotations
@@ -232,6 +233,7 @@ class PairLinks(PairProtocol[Process]):
         self._peers: dict[Process, Peer] = {}
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
+        self._declined: int | None = None  # whose invitation came last while this learner was busy
         self._absent_since: tuple[float, int] | None = None  # the time and the job's step
         self._answers = _unconfirmed.setdefault(self._network, {})
         self._network.handlers[PAIR] = self._enqueue
@@ -325,6 +327,10 @@ class PairLinks(PairProtocol[Process]):
             if place not in training or not self._may_give():
                 return
             partner = self._process(training[place])
+            if self._tier(partner) and self._declined in training:
+                declined = self._process(training[self._declined])
+                if self._is_free_for(declined):
+                    place, partner, self._declined = self._declined, declined, None
             self._ask(partner, **self._about())
             if self._tier(partner) == 0:
                 self._neighbor = place
@@ -408,6 +414,10 @@ class PairLinks(PairProtocol[Process]):
         is_free = has_invited or (not self._is_settling and self._is_free_for(partner))
         is_accepted = is_free and self._may_give() and header["about"] == self._about()["about"]
         self._send(partner, {"kind": ACCEPTANCE if is_accepted else ANSWER, "number": header["number"]})
+        if not is_free:
+            self._declined = partner[0]
+        elif self._declined == partner[0]:
+            self._declined = None
         if is_accepted:
             super()._request(partner, self._about() | {"coding": header["coding"]})
 
