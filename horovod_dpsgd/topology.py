@@ -437,7 +437,7 @@ def restrict(topology: Topology, places: Iterable[int]) -> None:
         topology.graph.places = sorted(places)
 
 
-AUTO = "auto"  # stands for one of the TOPOLOGIES: see `algorithms.auto_topology`
+AUTO = "auto"  # stands for one of the TOPOLOGIES: see `algorithms.traffic.auto_topology`
 TOPOLOGIES: dict[str, type[Topology]] = {
     topology.name: topology for topology in (Matching, Ring, RandomRing, Complete, Exponential, Doubling, Hierarchical)
 }
