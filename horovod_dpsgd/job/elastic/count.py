@@ -81,7 +81,7 @@ class BatchCount:
                 reached = min(reached, max(min(self.stops), furthest - 1))
             self._can_save = False
             reached = max(step, reached)
-            network.note(batches=[self.origin, *counts], step=reached)
+            network.note(batches=[self.origin, *counts], step=reached, jumped=max(0, reached - step - 1))
         return reached
 
     def is_save_due(self, step: int, wants_save: bool) -> bool:

@@ -175,7 +175,7 @@ class Lifecycle:
     def check(self) -> None:
         """Wait for the quorum. Exit if there is none, or if this learner is left over from a job that has ended."""
         network = self._network
-        step = self._network.status.step
+        step = network.status.trained_to
         network.note_awake()
         self.exit_if_job_failed()
         if network.was_suspended:
@@ -331,7 +331,8 @@ class Lifecycle:
 
         def is_overrun() -> bool:
             last = own.step + network.tolerances.overrun
-            return own.stage == Stage.TRAINING and any(peer.status.step > last for peer in network.training().values())
+            is_passed = any(peer.status.trained_to > last for peer in network.training().values())
+            return own.stage == Stage.TRAINING and is_passed
 
         self._wait_at_end(lambda: [] if is_overrun() else list(network.training().values()))
         if is_overrun():

@@ -16,6 +16,7 @@ from support.elastic_networks import SECRET, Networks, in_thread, together, unti
 from horovod_dpsgd.elastic import end_watcher
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import membership, mesh, records, tls
+from horovod_dpsgd.job.elastic.count import BatchCount
 from horovod_dpsgd.job.elastic.health import Health, Survey, survey
 from horovod_dpsgd.job.elastic.lifecycle import Lifecycle
 from horovod_dpsgd.job.elastic.mean import mean
@@ -401,6 +402,30 @@ def test_a_learner_does_not_train_far_beyond_the_end_of_one_on_another_host():
         own.note(step=25)
         lifecycle.check()
         own.note(step=26)
+        with pytest.raises(SystemExit, match="2"):
+            lifecycle.check()
+
+
+def test_a_jump_after_the_last_batch_is_no_training_beyond_the_end_of_another_learner():
+    """Each of two asynchronous learners has trained many batches before it hears of the other's."""
+    with Networks(2).add_training(2) as (own, other):
+        own.tolerances = other.tolerances = Tolerances.of(local_steps=1)
+        (lifecycle := Lifecycle(own)).note_step()
+        own.note(batches=[0, 78, 0], step=39)
+        other.note(batches=[0, 0, 80], step=40)
+        end = in_thread(Lifecycle(other)._finish)
+        until(lambda: not own.training())
+        count = BatchCount(own)
+        assert count.add_batch(39) == 79
+        own.announce()
+        until(lambda: other.training()[0].status.step == 79)
+        lifecycle.check()
+        with pytest.raises(TimeoutError):  # the other still waits for the job's outcome
+            end.result(0.1)
+
+        count.add_batch(79)
+        own.announce()
+        assert end.result(PATIENCE) is None
         with pytest.raises(SystemExit, match="2"):
             lifecycle.check()
 
