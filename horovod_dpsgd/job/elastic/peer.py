@@ -59,7 +59,7 @@ class Status(NamedTuple):
         speed, batch_speed: Its recent steps and own batches per second.
         checkpoint: The last one that it knows of, with "step", "path", "host" and "time" in seconds since the epoch.
         batches: In an asynchronous job, how many were trained at each place (see `count`).
-        jumped: In such a job, how many steps it has skipped after its last batch, because others have trained them.
+        jumped: In such a job, the steps that it skipped after its last batch, to catch up with the job's step.
         link_kbits: In such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
         compute: The median seconds of its steps, without waiting.
         is_first, weights: See `writer` and `health`.
@@ -119,7 +119,7 @@ class Status(NamedTuple):
 
     @property
     def trained_to(self) -> int:
-        """The step up to which its script has chosen to train. It could not know how far its last batch would jump."""
+        """Its step without `jumped`. The script chose to train its last batch before it knew of those steps."""
         return self.step - self.jumped
 
     @property
