@@ -5,32 +5,76 @@ import functools
 import linecache
 import re
 import sys
+import sysconfig
 import traceback
+from collections import defaultdict
 from collections.abc import Iterator
+from pathlib import Path
+from types import ModuleType
 
-PREPARES_OPTIMIZER = re.compile(r"\.prepare(_optimizer\(|\(.*(opt|adam|sgd))", re.IGNORECASE)
+PREPARES_OPTIMIZER = re.compile(r"\.prepare(_optimizer\(|\(.*(opt|adam|sgd|\*))", re.IGNORECASE)
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+INSTALLED = {"site-packages", "dist-packages"}
+LIBRARIES = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[1])
 
 
 def will_prepare_optimizer() -> bool:
-    """Return whether a running function does that in a later line, or calls one that does. It is a guess, by names."""
+    """Return whether a later line of a running function does that, or leads there. It is a guess, by names."""
     stack = traceback.walk_stack(sys._getframe())
-    return any(_prepares_after(frame.f_code.co_filename, line) for frame, line in stack)
+    return _prepares_after(tuple((frame.f_code.co_filename, line) for frame, line in stack))
 
 
 @functools.cache
-def _prepares_after(file: str, line: int) -> bool:
+def _prepares_after(stack: tuple[tuple[str, int], ...]) -> bool:
+    calls = [call for file, line in stack for call in _calls_after(_parse(file), line)]
+    files = {file for file, _ in stack} | _files_of_script()
+    unvisited = _functions_by_name(files)
+    while calls:
+        call = calls.pop()
+        if PREPARES_OPTIMIZER.search(ast.unparse(call)):
+            return True
+        name = ast.unparse(call.func).rpartition(".")[2]
+        for function in unvisited.pop(name, ()):
+            calls.extend(_calls_in(function))
+    return False
+
+
+def _files_of_script() -> set[str]:
+    """Return the files of the imported modules that belong to no library."""
+    # Not getattr, which would make a lazy module import more
+    files = (vars(module).get("__file__") for module in list(sys.modules.values()) if isinstance(module, ModuleType))
+    return {file for file in files if file and file.endswith(".py") and not _is_of_library(Path(file))}
+
+
+def _is_of_library(file: Path) -> bool:
+    return not INSTALLED.isdisjoint(file.parts) or any(file.is_relative_to(folder) for folder in LIBRARIES)
+
+
+def _functions_by_name(files: set[str]) -> dict[str, list[ast.AST]]:
+    """Return the functions that a call of each name may run. A class's name runs its `__init__`."""
+    functions = defaultdict[str, list[ast.AST]](list)
+    for file in files:
+        for node in ast.walk(_parse(file)):
+            if isinstance(node, FUNCTIONS):
+                functions[node.name].append(node)
+            elif isinstance(node, ast.ClassDef):
+                functions[node.name] += [each for each in node.body if getattr(each, "name", "") == "__init__"]
+    return functions
+
+
+def _parse(file: str) -> ast.Module:
     try:
-        tree = ast.parse("".join(linecache.getlines(file)))
+        return ast.parse("".join(linecache.getlines(file)))
     except SyntaxError:  # the file has been edited since the script began, and so tells nothing
-        return False
-    functions = [node for node in ast.walk(tree) if isinstance(node, FUNCTIONS)]
+        return ast.Module([], [])
+
+
+def _calls_after(tree: ast.Module, line: int) -> list[ast.Call]:
+    """Return the calls below this line, in the function that it belongs to."""
+    functions = (node for node in ast.walk(tree) if isinstance(node, FUNCTIONS))
     around = [each for each in functions if each.lineno <= line <= (each.end_lineno or each.lineno)]
     scope = around[-1] if around else tree  # `ast.walk` yields inner nodes last
-    later = [call for call in _calls_in(scope) if call.lineno > line]
-    names = {ast.unparse(call.func).rpartition(".")[2] for call in later}
-    inside = [call for each in functions if each.name in names for call in _calls_in(each)]
-    return any(PREPARES_OPTIMIZER.search(ast.unparse(call)) for call in later + inside)
+    return [call for call in _calls_in(scope) if call.lineno > line]
 
 
 def _calls_in(scope: ast.AST) -> Iterator[ast.Call]:
