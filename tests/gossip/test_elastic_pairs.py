@@ -115,6 +115,17 @@ def test_a_pair_on_a_slow_link_does_not_leave_the_third_learner_out(monkeypatch)
 
 
 @pytest.mark.costly
+def test_distant_learners_do_not_keep_declining_each_other(monkeypatch):
+    """A message takes five steps. They average 309 times, and only 270 times if each invites whom it has declined."""
+    counts = []
+    for seed in range(3):
+        job = Job(monkeypatch, seed, "none", [0.1] * 4, lambda *_: (1e9, 0.5))
+        job.run(60)
+        counts.append(sum(len(learner.network.averaged_at) for learner in job.living))
+    assert sum(counts) > 290, counts
+
+
+@pytest.mark.costly
 def test_learners_of_equal_speed_average_the_same_share_in_the_same_round(monkeypatch):
     job = Job(monkeypatch, 0, 64, [0.1, 0.1, 0.1, 0.13], lambda *_: (1e9, 1e-4))
     job.run(8)

@@ -233,7 +233,7 @@ class PairLinks(PairProtocol[Process]):
         self._peers: dict[Process, Peer] = {}
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
-        self._declined: int | None = None  # whose invitation came last while this learner was busy
+        self._declined: int | None = None  # whose invitation came last during a transfer
         self._absent_since: tuple[float, int] | None = None  # the time and the job's step
         self._answers = _unconfirmed.setdefault(self._network, {})
         self._network.handlers[PAIR] = self._enqueue
@@ -414,9 +414,10 @@ class PairLinks(PairProtocol[Process]):
         is_free = has_invited or (not self._is_settling and self._is_free_for(partner))
         is_accepted = is_free and self._may_give() and header["about"] == self._about()["about"]
         self._send(partner, {"kind": ACCEPTANCE if is_accepted else ANSWER, "number": header["number"]})
-        if not is_free:
+        # If learners that only await an answer did that too, a ring of them would decline each other back and forth
+        if not is_free and any(request.message for request in self._requests.values()):
             self._declined = partner[0]
-        elif self._declined == partner[0]:
+        elif is_free and self._declined == partner[0]:
             self._declined = None
         if is_accepted:
             super()._request(partner, self._about() | {"coding": header["coding"]})
