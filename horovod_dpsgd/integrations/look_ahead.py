@@ -5,49 +5,50 @@ import functools
 import linecache
 import re
 import sys
-import sysconfig
 import traceback
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
+from typing import Any
 
 PREPARES_OPTIMIZER = re.compile(r"\.prepare(_optimizer\(|\(.*(opt|adam|sgd|\*))", re.IGNORECASE)
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 INSTALLED = {"site-packages", "dist-packages"}
-LIBRARIES = (Path(sysconfig.get_path("stdlib")), Path(__file__).parents[1])
+LIBRARIES = sys.stdlib_module_names | {"torch", "horovod_dpsgd"}  # whose names would lead anywhere
 
 
 def will_prepare_optimizer() -> bool:
-    """Return whether a later line of a running function does that, or leads there. It is a guess, by names."""
+    """Return whether a running function may still do that, or call one that does. It is a guess, by names."""
     stack = traceback.walk_stack(sys._getframe())
-    return _prepares_after(tuple((frame.f_code.co_filename, line) for frame, line in stack))
+    return _prepares_after(tuple((frame.f_code, line) for frame, line in stack if _is_of_script(frame.f_globals)))
 
 
 @functools.cache
-def _prepares_after(stack: tuple[tuple[str, int], ...]) -> bool:
-    calls = [call for file, line in stack for call in _calls_after(_parse(file), line)]
-    files = {file for file, _ in stack} | _files_of_script()
+def _prepares_after(stack: tuple[tuple[CodeType, int], ...]) -> bool:
+    running = {code.co_name for code, _ in stack}
+    calls = [call for code, line in stack for call in _calls_after(_parse(code.co_filename), line, running)]
+    files = {code.co_filename for code, _ in stack} | _files_of_script()
     unvisited = _functions_by_name(files)
     while calls:
         call = calls.pop()
         if PREPARES_OPTIMIZER.search(ast.unparse(call)):
             return True
-        name = ast.unparse(call.func).rpartition(".")[2]
-        for function in unvisited.pop(name, ()):
+        for function in unvisited.pop(_name(call), ()):
             calls.extend(_calls_in(function))
     return False
 
 
 def _files_of_script() -> set[str]:
-    """Return the files of the imported modules that belong to no library."""
+    """Return the files of the imported modules that are not installed."""
     # Not getattr, which would make a lazy module import more
-    files = (vars(module).get("__file__") for module in list(sys.modules.values()) if isinstance(module, ModuleType))
-    return {file for file in files if file and file.endswith(".py") and not _is_of_library(Path(file))}
+    modules = [vars(module) for module in list(sys.modules.values()) if isinstance(module, ModuleType)]
+    files = {module.get("__file__") or "" for module in modules if _is_of_script(module)}
+    return {file for file in files if file.endswith(".py") and INSTALLED.isdisjoint(Path(file).parts)}
 
 
-def _is_of_library(file: Path) -> bool:
-    return not INSTALLED.isdisjoint(file.parts) or any(file.is_relative_to(folder) for folder in LIBRARIES)
+def _is_of_script(module: dict[str, Any]) -> bool:
+    return module.get("__name__", "").partition(".")[0] not in LIBRARIES
 
 
 def _functions_by_name(files: set[str]) -> dict[str, list[ast.AST]]:
@@ -69,12 +70,29 @@ def _parse(file: str) -> ast.Module:
         return ast.Module([], [])
 
 
-def _calls_after(tree: ast.Module, line: int) -> list[ast.Call]:
-    """Return the calls below this line, in the function that it belongs to."""
+def _calls_after(tree: ast.Module, line: int, running: set[str]) -> list[ast.Call]:
+    """Return the calls that may follow this line in its function.
+
+    Args:
+        running: The names of the functions that have been called already.
+    """
     functions = (node for node in ast.walk(tree) if isinstance(node, FUNCTIONS))
-    around = [each for each in functions if each.lineno <= line <= (each.end_lineno or each.lineno)]
+    around = [each for each in functions if _spans(each, line)]
     scope = around[-1] if around else tree  # `ast.walk` yields inner nodes last
-    return [call for call in _calls_in(scope) if call.lineno > line]
+    loops = [node for node in ast.walk(scope) if isinstance(node, ast.For | ast.While) and _spans(node, line)]
+    calls = list(_calls_in(scope))
+    below = [call for call in calls if call.lineno > line]
+    repeated = [call for loop in loops for call in _calls_in(loop)]
+    outer = [call for call in calls if any(_spans(each, line) for each in _calls_in(call))]  # as in fit(search())
+    return below + repeated + [call for call in outer if _name(call) not in running]
+
+
+def _name(call: ast.Call) -> str:
+    return ast.unparse(call.func).rpartition(".")[2]
+
+
+def _spans(node: ast.stmt | ast.expr, line: int) -> bool:
+    return node.lineno <= line <= (node.end_lineno or node.lineno)
 
 
 def _calls_in(scope: ast.AST) -> Iterator[ast.Call]:

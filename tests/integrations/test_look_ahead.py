@@ -7,10 +7,13 @@ from conftest import run
 ENGINE = """
 from horovod_dpsgd.integrations.look_ahead import will_prepare_optimizer
 
-def search():
-    return will_prepare_optimizer()
+class Answer(Exception):
+    pass
 
-def fit():
+def search():
+    raise Answer(will_prepare_optimizer())
+
+def fit(lr=None):
     _set_up()
 
 def _set_up():
@@ -25,31 +28,55 @@ class Fitter:
         accelerator.prepare(*parts)
 """
 SCRIPT = """
+import sys
 import engine
 
 def in_another_file():
-    return engine.search()
+    engine.search()
     engine.fit()
 
 def in_a_constructor():
-    return engine.search()
+    engine.search()
     engine.Fitter(model, optimizer)
 
+def with_the_result():
+    engine.fit(lr=engine.search())
+
+def in_a_loop():
+    for is_final in False, True:
+        if is_final:
+            engine.fit()
+        engine.search()
+
 def only_a_loader():
-    return engine.search()
+    engine.search()
     engine.evaluate()
 
 def only_before():
-    if False:
-        engine.fit()
-    return engine.search()
+    def train(_size):
+        if False:
+            engine.fit()
+        engine.search()
+    train(len(""))
 
-print(in_another_file(), in_a_constructor(), only_a_loader(), only_before())
+for name in sys.argv[1:]:
+    try:
+        globals()[name]()
+    except engine.Answer as answer:
+        print(answer)
 """
+WILL_PREPARE = {
+    "in_another_file": True,
+    "in_a_constructor": True,
+    "with_the_result": True,
+    "in_a_loop": True,
+    "only_a_loader": False,
+    "only_before": False,
+}
 
 
 def test_later_calls_are_followed_through_the_files_of_a_script(tmp_path):
     (tmp_path / "engine.py").write_text(ENGINE)
     (tmp_path / "train.py").write_text(SCRIPT)
-    done = run([sys.executable, str(tmp_path / "train.py")], timeout=120, status=0)
-    assert done.stdout.split() == ["True", "True", "False", "False"]
+    done = run([sys.executable, str(tmp_path / "train.py"), *WILL_PREPARE], timeout=120, status=0)
+    assert done.stdout.split() == list(map(str, WILL_PREPARE.values()))
