@@ -36,7 +36,7 @@ from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolat
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
-from horovod_dpsgd.integrations.prepared_model import without_wrapper
+from horovod_dpsgd.integrations.prepared_model import Use, without_wrapper
 from horovod_dpsgd.integrations.prepared_optimizer import PreparedOptimizer
 from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.integrations.saves import Saves
@@ -187,10 +187,10 @@ class DecentralizedAccelerator(Accelerator):
         if evaluation_mode or has_own_ddp:
             return placed if model is module else model
         prepared = self._shared.add(module, placed, self.ddp_handler)
-        if self._shared.averages_over_job(module):
-            unprepared.forget(module)
-        else:
-            unprepared.watch(self, module)
+        is_averaged = self._shared.averages_over_job(module)
+        if is_averaged:
+            unprepared.forget(module)  # for other accelerators too
+        unprepared.watch(self, module, self._shared.use, is_averaged)
         return prepared
 
     def unwrap_model(self, model: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
@@ -206,6 +206,7 @@ class DecentralizedAccelerator(Accelerator):
         """Wrap the optimizer in DecentralizedOptimizer. With several learners, raises ValueError without its model."""
         if isinstance(optimizer, AcceleratedOptimizer):
             return super().prepare_optimizer(optimizer, device_placement=False)
+        self._shared.use.is_trained = True
         models = self._models_of(optimizer)
         if not models and self._shared.is_one_learner:  # no learner needs its weights
             return super().prepare_optimizer(optimizer, device_placement)
@@ -242,7 +243,7 @@ class DecentralizedAccelerator(Accelerator):
     def _end_dpsgd(self) -> None:
         """Leave the mean in the models of the prepared optimizers, and stop averaging. Collective."""
         for module in self._shared.release():  # its ranks would train alone from now on
-            unprepared.watch(self, module)
+            unprepared.watch(self, module, Use(is_trained=True))
         for optimizer in self.mean.optimizers:  # their training has ended, so one rank may go on alone
             unprepared.forget(*optimizer.algorithm.model.modules())
         self.mean.keep()

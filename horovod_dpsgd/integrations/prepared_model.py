@@ -2,21 +2,25 @@
 
 It has the `module` and `no_sync` of DistributedDataParallel (DDP). In everything else it is the model itself: a second
 object with the same `__dict__`, of a subclass of the model's class. Unlike an object that forwards attributes, that
-also suits tracers and compilers. Training does not depend on which of the two a script calls.
+also suits tracers and compilers.
+
+`hasattr(model, "module")` is false, although `model.module` works. Scripts ask that to learn whether the names of the
+parameters begin with "module.", and here they do not.
 """
 
 import copy
+import dis
 import functools
 import operator
-from collections import OrderedDict
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
 import torch
 from torch import nn
 from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
-from torch.utils import _pytree as pytree
 
 PREFIX = "module."  # of the keys in DDP's state dict
 
@@ -29,17 +33,31 @@ def _ignore(*_args: Any, **_kwargs: Any) -> None:
     """Stands for a setting of DDP that has no effect here."""
 
 
+@dataclass
+class Use:
+    """What a script does with the prepared models of an accelerator.
+
+    Attributes:
+        is_trained: Whether it has called one with gradients, called `accelerator.backward`, or prepared an optimizer.
+            Until then, passes through the models inside them are each rank's own, as under DDP.
+    """
+
+    is_trained: bool = False
+
+
 class Parts(NamedTuple):
     """What a `PreparedModel` is made of.
 
     Attributes:
         placed: The model, which accelerate may have compiled.
         module: The same, as the script has made it.
+        use: Where a call with gradients is noted.
         no_sync, register_comm_hook: DDP's methods.
     """
 
     placed: nn.Module
     module: nn.Module
+    use: Use
     no_sync: Callable[[], AbstractContextManager[None]] = nullcontext
     register_comm_hook: Callable[..., None] = _ignore
 
@@ -54,27 +72,26 @@ OF_DDP = {
 }
 
 
-class _State(OrderedDict[str, Any]):
-    """A state dict that also answers to DDP's keys. timm's ModelEma asks for these if a model has a `module`."""
+def _is_written_out() -> bool:
+    """Return whether the attribute that `__getattr__` looks for stands after a dot, rather than in `hasattr`."""
+    if torch.compiler.is_compiling():  # which has no frames
+        return True
+    frame = sys._getframe(1)
+    while frame.f_code.co_name == "__getattr__" and frame.f_back:  # a compiled model forwards it
+        frame = frame.f_back
+    return dis.opname[frame.f_code.co_code[frame.f_lasti]] in ("LOAD_ATTR", "LOAD_METHOD")
 
-    def __missing__(self, key: str) -> Any:
-        name = str(key).removeprefix(PREFIX)
-        if name not in self:
-            raise KeyError(key)
-        return self[name]
+
+class _Copyable(NamedTuple):
+    """Its deep copy is a prepared model. Its pickle is the model, which loads without this library."""
+
+    parts: Parts
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> nn.Module:
+        return wrap(Parts(copy.deepcopy(self.parts.placed, memo), copy.deepcopy(self.parts.module, memo), Use()))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """In copies and pickles it is an ordinary one, which loads without this library."""
-        return OrderedDict, *super().__reduce__()[1:]
-
-
-# Otherwise PyTorch would take it for a leaf
-pytree.register_pytree_node(
-    _State,
-    lambda state: (list(state.values()), list(state)),
-    lambda values, keys: OrderedDict(zip(keys, values, strict=True)),
-    flatten_with_keys_fn=lambda state: ([(pytree.MappingKey(k), v) for k, v in state.items()], list(state)),
-)
+        return operator.getitem, ([self.parts.placed], 0)
 
 
 class PreparedModel:
@@ -84,6 +101,7 @@ class PreparedModel:
     """
 
     _dpsgd_parts: Parts
+    __deepcopy__ = None  # a compiled model would take that method for its own. Deep copies use `__reduce_ex__`
 
     def __init_subclass__(cls) -> None:
         """Hide the subclass from the model's class, which may keep a register of them."""
@@ -94,7 +112,7 @@ class PreparedModel:
 
     @property
     def __class__(self) -> Any:
-        return type(self)  # torch.compile insists on that
+        return _stands_for(type(self))
 
     @__class__.setter
     def __class__(self, kind: Any) -> None:
@@ -108,25 +126,21 @@ class PreparedModel:
         try:
             return super().__getattr__(name)  # type: ignore[misc]
         except AttributeError:
-            if name in ("module", "no_sync", "register_comm_hook"):
+            if name in ("no_sync", "register_comm_hook") or (name == "module" and _is_written_out()):
                 return getattr(self._dpsgd_parts, name)
             if name in OF_DDP:
                 return OF_DDP[name]
             raise
 
-    def state_dict(self, *args: Any, **kwargs: Any) -> Any:
-        """Return the model's state, as a `_State` unless the caller or the model has chosen another dictionary."""
-        state = self._dpsgd_parts.placed.state_dict(*args, **kwargs)
-        if args or kwargs.get("destination") is not None or type(state) is not OrderedDict:
-            return state
-        result = _State(state)
-        vars(result).update(vars(state))
-        return result
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if torch.is_grad_enabled():
+            self._dpsgd_parts.use.is_trained = True
+        return super().__call__(*args, **kwargs)  # type: ignore[misc]
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Load a state of the model, or one that DDP has saved."""
         if not (state_dict and all(key.startswith(PREFIX) for key in state_dict)):
-            return self._dpsgd_parts.placed.load_state_dict(state_dict, *args, **kwargs)
+            return super().load_state_dict(state_dict, *args, **kwargs)  # type: ignore[misc]
         renamed: Any = copy.copy(state_dict)
         if hasattr(renamed, "_metadata"):  # whose keys are renamed too
             renamed._metadata = copy.copy(renamed._metadata)
@@ -136,13 +150,8 @@ class PreparedModel:
     def __copy__(self) -> nn.Module:
         return copy.copy(self._dpsgd_parts.placed)
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> nn.Module:
-        parts = self._dpsgd_parts
-        return wrap(Parts(copy.deepcopy(parts.placed, memo), copy.deepcopy(parts.module, memo)))
-
     def __reduce_ex__(self, _protocol: object) -> tuple[Any, ...]:
-        """Pickle the model itself, so that it loads without this library."""
-        return operator.getitem, ([self._dpsgd_parts.placed], 0)
+        return operator.getitem, ([_Copyable(self._dpsgd_parts)], 0)
 
     def __prepare_scriptable__(self) -> nn.Module:
         """Called by `torch.jit.script`."""
@@ -155,10 +164,28 @@ class PreparedModel:
         return hash(self._dpsgd_parts.placed)
 
 
+class _LikeBase(type):
+    """Lets a prepared model's class equal the model's, for a search such as `type(layer) == nn.Linear`."""
+
+    def __eq__(cls, other: object) -> bool:
+        return other is cls or other is _stands_for(cls)
+
+    def __hash__(cls) -> int:
+        return type.__hash__(_stands_for(cls))
+
+    def __instancecheck__(cls, instance: object) -> bool:
+        return type.__instancecheck__(_stands_for(cls), instance)
+
+
+def _stands_for(kind: type) -> type:
+    return kind.__bases__[-1] if kind.__bases__[0] is PreparedModel else kind
+
+
 @functools.cache
 def _derived(kind: type) -> type:
     attributes = {"__slots__": ("_dpsgd_parts",), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    return type(kind.__name__, (PreparedModel, kind), attributes)
+    metaclass = type("LikeBase", (_LikeBase, type(kind)), {})
+    return metaclass(kind.__name__, (PreparedModel, kind), attributes)
 
 
 def wrap(parts: Parts) -> nn.Module:

@@ -77,11 +77,15 @@ class SharedModels:
     Args:
         options: The arguments of its `DecentralizedOptimizer`s.
         mean: Has these optimizers.
+
+    Attributes:
+        use: Of the models that have not been released.
     """
 
     def __init__(self, options: Mapping[str, Any], mean: Mean) -> None:
         self._options = options
         self._mean = mean
+        self.use = prepared_model.Use()
         self._is_ssgd = False
         self._prepared_at = Counter[str]()
 
@@ -125,16 +129,19 @@ class SharedModels:
         job = self.job
         trainable = [p for p in module.parameters() if p.requires_grad]
         if job.size == 1 or processes.is_elastic() or not trainable:  # accelerate does not wrap these either
+            self.use.is_trained |= bool(trainable)  # no wrapper could tell
             return placed
         is_new = module not in _shared or _shared[module].owner() is not self
         if is_new and self._do_all_prepare(module):
             with job.inside(PREPARE):
                 self._share(module, trainable[0], handler)
         register_comm_hook = partial(self._register_comm_hook, _shared.get(module))
-        parts = prepared_model.Parts(placed, module, partial(self.no_sync, module), register_comm_hook)
+        parts = prepared_model.Parts(placed, module, self.use, partial(self.no_sync, module), register_comm_hook)
         if handler is not None:
             handler.register_comm_hook(parts)
-        return prepared_model.wrap(parts)
+        prepared = prepared_model.wrap(parts)
+        self.use.is_trained |= prepared is placed
+        return prepared
 
     def _do_all_prepare(self, module: nn.Module) -> bool:
         """Return whether all ranks prepare a module of the same shapes, in the same line of the script."""
@@ -163,10 +170,16 @@ class SharedModels:
         _remove_dropped(job, module)
         self._is_ssgd = choice.wants_ssgd(job)  # its optimizer averages the gradients
         members = choice.choose_members(job, self._ranks_per_learner)
-        _broadcast(module, job)
+        is_known = bool(of_model(module, job.group)) or start_from_mean(module, job)  # they have trained it together
+        # Between steps, it may be a copy of each learner's own weights, such as a moving average
+        has_begun = not self._is_ssgd and _has_training_begun(job)
+        if not (is_known or has_begun):
+            broadcast_parameters(_to_broadcast(module), job)
         if self._is_ssgd or len(members) == job.size:
             return
         gradients = gradients_of_learner(job, members, parameter.device)
+        if has_begun and not is_known:
+            broadcast_parameters(_to_broadcast(module), gradients.ranks)
         shared = _Shared(module, gradients, None, None, weakref.ref(self))
         settings = handler.to_kwargs() if handler is not None else {}
         if gradients.process_group is not None:
@@ -175,7 +188,8 @@ class SharedModels:
         with_statistics = len(members) == 1  # several learners average theirs
         if settings.get("broadcast_buffers") is not False and shared_buffers(module, with_statistics):
             shared.buffers = BufferBroadcast(module, gradients, None, with_statistics)
-        gradients.add_module(module, shared.after_pass)
+        use = self.use
+        gradients.add_module(module, lambda: use.is_trained, shared.after_pass)
         _shared[module] = shared
 
     def _register_comm_hook(self, shared: _Shared | None, state: object, hook: object) -> None:
@@ -191,6 +205,7 @@ class SharedModels:
         modules = [each.module for each in self._own()]
         for module in modules:
             _remove(module)
+        self.use = prepared_model.Use()
         return modules
 
     def no_sync(self, model: object) -> AbstractContextManager[None]:
@@ -216,6 +231,7 @@ class SharedModels:
         Args:
             is_plain: Whether the pass covers the whole graph, and makes no new one.
         """
+        self.use.is_trained = True
         own = self._own()
         usages = [optimizer.participant.usage for optimizer in self._mean.optimizers]
         broadcasts = {buffers.module: buffers for usage in usages for buffers in usage.buffer_broadcasts}
@@ -265,11 +281,9 @@ def _choose_buckets(models: list[_Shared], loss: Tensor) -> list[Buckets]:
     return [due[index] for index in sorted(chosen)]
 
 
-def _broadcast(module: nn.Module, job: Learners) -> None:
-    """Give all ranks the weights and buffers of rank 0, unless they have trained the module together. Collective."""
-    if of_model(module, job.group) or start_from_mean(module, job):
-        return
-    broadcast_parameters(_to_broadcast(module), job)
+def _has_training_begun(job: Learners) -> bool:
+    """Return whether an optimizer that is still open has taken or loaded steps. Collective."""
+    return any(job.gather(any(each.algorithm.step for each in open_in[job.group])))
 
 
 def _to_broadcast(module: nn.Module) -> dict[str, Tensor]:

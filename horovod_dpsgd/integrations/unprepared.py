@@ -2,12 +2,13 @@
 
 It is refused if the script uses no prepared optimizer at all. Beside one, a plain optimizer gets only a warning,
 because it may train a head that each rank keeps. So does one that comes before a prepared one, as in a search for the
-learning rate, and a change by hand, which may be the loading of a checkpoint.
+learning rate, and one whose passes have all bypassed the wrapper, as in an adaptation to test data. So does a change by
+hand, which may be the loading of a checkpoint.
 """
 
 import functools
-from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +16,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.integrations.look_ahead import will_prepare_optimizer
+from horovod_dpsgd.integrations.prepared_model import Use
 from horovod_dpsgd.pytorch import ddp, never_compiled
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
@@ -30,30 +32,45 @@ REMEDY = (
 )
 
 
+class _Sharing(NamedTuple):
+    """The arguments of `watch`."""
+
+    use: Use
+    is_averaged: bool
+
+
 class _Watched:
     """The prepared models of an accelerator."""
 
     def __init__(self) -> None:
-        self.modules = WeakSet[nn.Module]()
+        self.modules = WeakKeyDictionary[nn.Module, _Sharing]()
         self.sample: tuple[str, Tensor, int] | None = None  # a parameter with a gradient, and its fingerprint
+
+    def unaveraged(self) -> dict[nn.Module, Use]:
+        return {module: use for module, (use, averages) in self.modules.items() if not (averages and use.is_trained)}
 
 
 _watched = WeakKeyDictionary[Any, _Watched]()
 _warn_once = Once(log.warning)
 
 
-def watch(accelerator: Any, module: nn.Module) -> None:
-    """From now on, notice if a plain optimizer updates this module."""
+def watch(accelerator: Any, module: nn.Module, use: Use, is_averaged: bool = False) -> None:
+    """From now on, notice if a plain optimizer updates this module.
+
+    Args:
+        is_averaged: Whether all ranks average its gradients once `use` says that it is trained.
+    """
     _hook_all_optimizers()
     watched = _watched.setdefault(accelerator, _Watched())
-    watched.modules.add(module)
+    watched.modules[module] = _Sharing(use, is_averaged)
     watched.sample = None
 
 
 def forget(*modules: nn.Module) -> None:
     """Undo `watch`."""
     for watched in _watched.values():
-        watched.modules -= set(modules)
+        for module in modules:
+            watched.modules.pop(module, None)
         watched.sample = None
 
 
@@ -68,7 +85,7 @@ def _participants() -> list[Participant]:
 
 def _check_step(optimizer: torch.optim.Optimizer, *_arguments: Any) -> None:
     participants = _participants()
-    modules = [module for each in _watched.values() for module in each.modules]
+    modules = {module: use for each in _watched.values() for module, use in each.unaveraged().items()}
     if not modules or any(each.is_stepping for each in participants):
         return
     # A script may step the optimizer inside a prepared one, or a second one of the same parameters in an inner loop
@@ -76,13 +93,16 @@ def _check_step(optimizer: torch.optim.Optimizer, *_arguments: Any) -> None:
     exchanged = {id(p) for each in in_use for p in each.algorithm.held_parameters()}
     stepped = {id(p) for p in parameters_of(optimizer) if p.requires_grad} - exchanged
     names = []
-    for module in modules:
+    is_trained = False
+    for module, use in modules.items():
         shared = stepped - ddp.ignored(module)
-        names += [name for name, p in module.named_parameters() if id(p) in shared]
+        of_module = [name for name, p in module.named_parameters() if id(p) in shared]
+        names += of_module
+        is_trained |= bool(of_module) and use.is_trained
     if not names or is_called_by_dcp():
         return
     message = f"this {type(optimizer).__name__} updates {listed(names)}, but was not prepared, {REMEDY}"
-    if not (in_use or will_prepare_optimizer()):
+    if is_trained and not (in_use or will_prepare_optimizer()):
         raise RuntimeError(message)
     _warn_once("%s", message, subject=message)
 
@@ -95,7 +115,7 @@ def check_backward(accelerator: Any) -> None:
     if _participants():
         watched.sample = None
     elif watched.sample is None:
-        for module in watched.modules:
+        for module in watched.unaveraged():
             ignored = ddp.ignored(module)
             for name, p in module.named_parameters():
                 if p.grad is not None and id(p) not in ignored and is_plain(p):

@@ -13,7 +13,6 @@ from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
 from torch import nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict
-from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
@@ -49,6 +48,11 @@ def flat(tensors):
 
 def distinct(tensors):
     return len({tuple(each) for each in dpsgd.init().gather(flat(tensors).tolist())})
+
+
+def as_the_last_check():
+    """The later checks prepare optimizers, so a plain one would get only a warning."""
+    return mock.patch.object(unprepared, "will_prepare_optimizer", return_value=False)
 
 
 class Denoising:
@@ -228,16 +232,6 @@ def check_scripts_for_the_model_without_a_wrapper(options):
     assert model.state_dict().keys() == get_model_state_dict(model).keys() == module.state_dict().keys()
     model.load_state_dict({f"module.{name}": torch.ones_like(t) / 4 for name, t in model.state_dict().items()})
     assert module[1].bias.unique() == 0.25
-    state = model.state_dict()
-    assert state["module.1.bias"] is state["1.bias"]  # as timm's ModelEma asks a model that has a `module`
-    with pytest.raises(KeyError, match=r"module\.2\.bias"):
-        state["module.2.bias"]
-    assert len(tree_leaves(state)) == len(state)
-    file = io.BytesIO()
-    torch.save(state, file)
-    loaded = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
-    assert loaded.keys() == state.keys()
-    assert loaded._metadata == module.state_dict()._metadata
     assert copy.deepcopy(model).module is not module
     file = io.BytesIO()
     torch.save(model, file)
@@ -289,7 +283,7 @@ def check_a_model_is_prepared_again_after_free_memory(options):
     model = accelerator.prepare(nn.Linear(4, 4))
     optimizer = adamw(model)
     accelerator.free_memory()
-    with pytest.raises(RuntimeError, match="prepare the model again"):
+    with pytest.raises(RuntimeError, match="prepare the model again"), as_the_last_check():
         optimizer.step()
     model = accelerator.prepare(model)
     accelerator.backward(model(batch(0)).square().sum())
@@ -352,6 +346,31 @@ def check_a_search_for_the_learning_rate_comes_first(options):
     accelerator.free_memory()
 
 
+def check_passes_beside_the_wrapper_are_each_ranks_own(options):
+    """As under DDP, until the script trains: for a saliency map, or an adaptation to test data."""
+    accelerator = start(options)
+    model = accelerator.prepare(nn.Linear(4, 4))
+    with torch.no_grad():
+        model(batch(0))
+    if accelerator.is_main_process:
+        model.module(batch(0)).sum().backward()
+    model.module(batch(1)).sum().backward()
+    assert distinct([model.weight.grad]) == accelerator.num_processes
+    with mock.patch.object(unprepared, "_warn_once") as warn:
+        torch.optim.SGD(model.parameters(), 0.1).step()
+    assert warn.called
+    accelerator.free_memory()
+
+
+def check_a_copy_that_is_prepared_between_steps_keeps_its_learners_weights(options):
+    script = Denoising(options)
+    script.train(range(SAVED))
+    average = script.accelerator.prepare(copy.deepcopy(script.model.module))
+    assert distinct(average.parameters()) == 2
+    assert torch.equal(flat(average.parameters()), flat(script.model.parameters()))
+    script.accelerator.free_memory()
+
+
 def check_an_evaluation_runs_on_ranks_that_make_no_learners():
     accelerator = start({"ranks_per_learner": 8})
     model = accelerator.prepare(nn.Linear(4, 4))
@@ -376,7 +395,7 @@ def check_gradients_that_nobody_averages_are_reported(options):
         accelerator.backward(model(batch(0)).sum())
         is_refused = way in ("plain", "inside")
         refusal = pytest.raises(RuntimeError, match=r"prepare\(optimizer\)") if is_refused else nullcontext()
-        with refusal, mock.patch.object(unprepared, "_warn_once") as warn:
+        with refusal, as_the_last_check(), mock.patch.object(unprepared, "_warn_once") as warn:
             if way == "by hand":
                 module.weight.data -= module.weight.grad
             else:
@@ -384,3 +403,12 @@ def check_gradients_that_nobody_averages_are_reported(options):
             accelerator.backward(model(batch(1)).sum())
         assert ("prepare(optimizer)" in str(warn.call_args)) == (way in ("beside", "by hand"))
         accelerator.free_memory()
+
+
+def check_a_script_without_a_prepared_optimizer_is_refused(options):
+    """It must be the last check."""
+    accelerator = start(options)
+    model = accelerator.prepare(nn.Linear(4, 4))
+    model(batch(0)).sum().backward()
+    with pytest.raises(RuntimeError, match=r"prepare\(optimizer\)"):
+        adamw(model).step()

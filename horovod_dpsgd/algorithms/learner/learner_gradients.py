@@ -69,6 +69,13 @@ class RankStatus(NamedTuple):
     lr: float
 
 
+class _Added(NamedTuple):
+    """The arguments of `LearnerGradients.add_module`."""
+
+    is_trained: Callable[[], bool]
+    after_pass: Callable[[], None]
+
+
 class LearnerGradients:
     """Averages the gradients of all models and optimizers of a learner. Creating one is collective among its ranks.
 
@@ -101,7 +108,7 @@ class LearnerGradients:
         self.is_paused = False
         self._spared: set[int] = set()  # ids of the parameters that `paused` leaves out
         self._models: dict[Optimizer, nn.Module] = {}
-        self._modules: dict[nn.Module, Callable[[], None]] = {}  # of `add_module`
+        self._modules: dict[nn.Module, _Added] = {}
         self._in_buckets: set[int] = set()  # of `left_to_ddp`
         self._ddp: dict[ddp.InSubgroup, set[int]] = {}  # with the ids of the parameters in its buckets
         self._left_out: set[int] = set()  # ids of the parameters that a DDP of the learner's own averages
@@ -132,13 +139,14 @@ class LearnerGradients:
         self._overlapped = None
         self._forget_removed()
 
-    def add_module(self, module: nn.Module, after_pass: Callable[[], None]) -> None:
+    def add_module(self, module: nn.Module, is_trained: Callable[[], bool], after_pass: Callable[[], None]) -> None:
         """Average its gradients in every backward pass, even without an optimizer. All ranks must add the same ones.
 
         Args:
+            is_trained: While no module is, and there is no optimizer, a rank may run backward passes alone.
             after_pass: Called after each backward pass that has averaged gradients.
         """
-        self._modules[module] = after_pass
+        self._modules[module] = _Added(is_trained, after_pass)
         self._add_hooks()
 
     def remove_module(self, module: nn.Module) -> None:
@@ -257,6 +265,8 @@ class LearnerGradients:
     def _note_gradient(self, key: int, _gradient: Tensor) -> None:
         self._averaged.discard(key)
         self._consumed.discard(key)
+        if not (self._models or any(each.is_trained() for each in self._modules.values())):
+            return
         if self.is_paused and key not in self._spared:
             self._passes = Counter(self.passes_per_step)  # the script marks its last pass by itself
         else:
@@ -293,8 +303,8 @@ class LearnerGradients:
             if local or self._in_buckets:  # another rank may have gradients beside the buckets
                 self._sync(Phase.BACKWARD, local)
             if not backward.is_nested():
-                for after_pass in self._modules.values():
-                    after_pass()
+                for each in self._modules.values():
+                    each.after_pass()
         self._versions = {each: _gradient_versions(each) for each, passes in self.passes_per_step.items() if passes > 1}
 
     def _count_pass(self, fresh: set[int]) -> bool:

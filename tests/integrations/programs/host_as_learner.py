@@ -636,6 +636,7 @@ if (KIND, HOSTS) == ("accelerate", 1):
     accelerate_scripts.check_scripts_for_the_model_without_a_wrapper(OPTIONS)
     accelerate_scripts.check_a_model_is_prepared_again_after_free_memory(OPTIONS)
     accelerate_scripts.check_models_that_are_not_shared(OPTIONS)
+    accelerate_scripts.check_passes_beside_the_wrapper_are_each_ranks_own(OPTIONS)
     accelerate_scripts.check_an_evaluation_runs_on_ranks_that_make_no_learners()
     accelerate_scripts.check_unequal_numbers_of_passes_inside_no_sync(OPTIONS)
 if (KIND, HOSTS) == ("trainer", 2):
@@ -643,7 +644,10 @@ if (KIND, HOSTS) == ("trainer", 2):
     outcome(trainer, OPTIONS, Path("converted-0"), resumes=True)  # which checks in each step that the ranks agree
     accelerate_scripts.check_the_mean_is_saved_after_unequal_steps(OPTIONS)
     accelerate_scripts.check_all_learners_resume_from_the_main_process(OPTIONS, Path("alone"))
+    accelerate_scripts.check_passes_beside_the_wrapper_are_each_ranks_own(OPTIONS)
+    accelerate_scripts.check_a_copy_that_is_prepared_between_steps_keeps_its_learners_weights(OPTIONS)
     accelerate_scripts.check_a_search_for_the_learning_rate_comes_first(OPTIONS)
     accelerate_scripts.check_gradients_that_nobody_averages_are_reported(OPTIONS)
+    accelerate_scripts.check_a_script_without_a_prepared_optimizer_is_refused(OPTIONS)
 dpsgd.init().barrier()
 print("all agree")

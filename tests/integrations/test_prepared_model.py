@@ -1,0 +1,77 @@
+"""A prepared model suits the scripts that were written for the model itself, and those for DDP."""
+
+import copy
+import functools
+from collections import OrderedDict
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import parametrizations, parametrize
+
+from horovod_dpsgd.integrations.prepared_model import Parts, Use, wrap
+
+ROWS = torch.ones(2, 4)
+
+
+def prepared(module=None, use=None):
+    module = module or nn.Linear(4, 4)
+    return wrap(Parts(module, module, use or Use()))
+
+
+@pytest.mark.parametrize("outer", [lambda model: model, functools.partial(torch.compile, backend="eager")])
+def test_a_script_that_asks_for_module_expects_no_prefix(outer):
+    module = nn.Linear(4, 4)
+    model = outer(prepared(module))
+    assert not hasattr(model, "module")
+    assert getattr(model, "module", model) is model
+    assert model.module is module
+    assert type(model.state_dict()) is OrderedDict
+
+
+def test_a_copy_of_a_compiled_model_has_the_same_keys():
+    model = torch.compile(prepared(), backend="eager")
+    copied = copy.deepcopy(model)
+    assert copied.state_dict().keys() == model.state_dict().keys()
+    assert copied.module is not model.module
+
+
+def test_a_script_may_patch_the_methods_for_its_state():
+    model = prepared()
+    whole_state = model.state_dict
+    model.state_dict = lambda: {"bias": whole_state()["bias"]}
+    model.load_state_dict = functools.partial(model.load_state_dict, strict=False)
+    assert model.load_state_dict(model.state_dict()).missing_keys == ["weight"]
+
+
+def test_a_search_by_type_finds_the_model():
+    model = prepared()
+    assert type(model) in {nn.Linear}
+    assert (type(model) != nn.Linear) is False  # noqa: E721
+    assert model.__class__ is nn.Linear
+    assert isinstance(nn.Linear(4, 4), type(model))
+    assert not isinstance(nn.Tanh(), type(model))
+
+
+def test_parametrizations_come_and_go():
+    model = prepared()
+    expected = model(ROWS)
+    parametrizations.weight_norm(model)
+    torch.testing.assert_close(model.module(ROWS), expected)
+    parametrize.remove_parametrizations(model, "weight")
+    torch.testing.assert_close(model(ROWS), expected)
+    assert type(model.module) is nn.Linear
+
+
+@pytest.mark.parametrize("is_compiled", [False, True])
+def test_only_a_call_of_the_wrapper_with_gradients_is_training(is_compiled):
+    use = Use()
+    model = prepared(nn.Sequential(nn.Linear(4, 4)), use)
+    if is_compiled:
+        model = torch.compile(model, backend="eager", fullgraph=True)
+    model.module(ROWS)
+    with torch.no_grad():
+        model(ROWS)
+    assert not use.is_trained
+    model(ROWS)
+    assert use.is_trained
