@@ -24,20 +24,20 @@ Requested = tuple[inputs.Sample, Excerpt]
 
 
 def recordings(request: Request) -> Iterator[Requested]:
-    """Yield each input, with the part of its file that its table selects. Kaldi's utterances come first."""
+    """Yield each input, with the part of its file that its table selects. Kaldi's utterances come first.
+
+    Kaldi's tables count only if the request lacks their recordings, since `predict RUN folder/*` names both.
+    """
     folders = {folder.resolve(): folder for path in request.paths for folder in _kaldi_folders(path)}
-    listed = set()
-    for folder in folders.values():
-        for sample, excerpt in _utterances(folder, request):
-            listed.add(sample.path.resolve())
-            yield sample, excerpt
-
-    def is_known(path: Path) -> bool:
-        is_of_kaldi = bool(KALDI_FILE.fullmatch(path.name)) and any(map(_has_list, path.parents))
-        return is_of_kaldi or (bool(listed) and path.resolve() in listed)
-
     others = [path for path in request.paths if path.is_dir() or not _kaldi_folders(path)]
-    yield from _with_excerpts(replace(request, paths=others), is_known)
+    given = {path.resolve() for path in others}
+    for folder in folders.values():
+        yield from _utterances(folder, given, request)
+    yield from _with_excerpts(replace(request, paths=others), _is_of_kaldi)
+
+
+def _is_of_kaldi(path: Path) -> bool:
+    return bool(KALDI_FILE.fullmatch(path.name)) and any(map(_has_list, path.parents))
 
 
 def _kaldi_folders(path: Path) -> list[Path]:
@@ -49,35 +49,47 @@ def _kaldi_folders(path: Path) -> list[Path]:
     for folder, name in walk(path, lambda _error: None):  # `inputs` reports what cannot be read
         if name in KALDI_LISTS:
             found.add(path / folder)
-        elif name.lower().endswith(SUFFIXES) and not is_ignored(name):
+        elif _is_recording(name):
             has_recordings = True
     # A folder such as split4/1 repeats a part of the one that it is in
     outermost = sorted(folder for folder in found if found.isdisjoint(folder.parents))
     if outermost and has_recordings:
-        table = next(filter(os.path.lexists, (outermost[0] / name for name in KALDI_LISTS)))
-        say(f"{path}: each recording is one input. For Kaldi's utterances, name {table}")
+        _say_how_to_use(outermost[0])
         return []
     return outermost
+
+
+def _is_recording(name: str) -> bool:
+    return name.lower().endswith(SUFFIXES) and not is_ignored(name)
 
 
 def _has_list(folder: Path) -> bool:
     return any(os.path.isfile(folder / name) for name in KALDI_LISTS)
 
 
-def _utterances(folder: Path, request: Request) -> Iterator[Requested]:
+def _say_how_to_use(folder: Path) -> None:
+    table = next(filter(os.path.lexists, (folder / name for name in KALDI_LISTS)))
+    say(f"each recording is one input. For Kaldi's utterances, name {table} alone")
+
+
+def _utterances(folder: Path, given: set[Path], request: Request) -> Iterator[Requested]:
+    """Yield the utterances of a data folder, unless its recordings are among the `given` files, or in such a folder."""
     try:
         sounds = kaldi_sounds(folder)
     except DataError as problem:
         request.skip(str(problem))
         return
-    searched = [path.resolve() for path in request.paths if path.is_dir()]
+    files = {file.resolve() for file, _ in sounds.values() if file and os.path.isfile(file)}
+    is_listed = any(not given.isdisjoint((file, *file.parents)) for file in files)
+    is_beside = any(_is_recording(path.name) and path.parent == folder.resolve() for path in given)
+    if is_listed or is_beside:
+        _say_how_to_use(folder)
+        return
     for name, (file, excerpt) in sounds.items():
         if file is None:
             request.skip(f"{folder}: {name} has no recording")
-            continue
-        # A whole file in a folder of inputs has the same name with and without the table
-        is_in_folder = excerpt == WHOLE and any(map(file.resolve().is_relative_to, searched))
-        yield inputs.Sample(file, str(file) if is_in_folder else name, {"utterance": name}), excerpt
+        else:
+            yield inputs.Sample(file, name, {"utterance": name}), excerpt
 
 
 def _with_excerpts(request: Request, is_known: Callable[[Path], bool]) -> Iterator[Requested]:

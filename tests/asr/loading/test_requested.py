@@ -32,10 +32,15 @@ def test_each_segment_is_one_input(data, names):
     assert found(*(data / name for name in names)) == (expected, [f"{data}: u3 has no recording"])
 
 
-def test_recordings_in_a_folder_keep_their_paths_and_are_read_once(data):
-    write(data / "new.wav", "")
-    samples, skipped = found(data / "wav.scp", data)
-    assert [name for name, *_ in samples] == ["one", "data/eval/near.wav", "data/eval/new.wav"] and not skipped
+@pytest.mark.parametrize("recording", ["near.wav", "near.mkv", "near"])
+@pytest.mark.parametrize("is_expanded", [False, True])
+def test_recordings_beside_their_tables_are_read_once_and_whole(data, recording, is_expanded):
+    (data / "near.wav").rename(data / recording)
+    (data / "split2/1/wav.scp").unlink()
+    write(data / "wav.scp", f"two {recording}\n")
+    write(data / "segments", "u1 two 0 2\nu2 two 2 3\n")
+    paths = sorted(data.iterdir()) if is_expanded else [data]
+    assert found(*paths) == ([(f"{data}/{recording}", recording, 0, None, None)], [])
 
 
 def test_the_tables_in_a_folder_count_only_if_it_has_no_recordings(data, capsys):
