@@ -22,7 +22,7 @@ MISREAD = re.compile(r"""["'](history|context|tools|tool_calls|function\w*|\w+_k
 CHATS = (("messages",), ("conversations",))
 PAIRS = (("instruction", "output"), ("prompt", "completion"), ("instruction", "response"))
 WHOLE_ANSWERS = 2  # the first `chat_version` that trains what a template puts between its prompt and an answer
-LIMITED_SIZE = 2  # the first `chat_version` that refuses a huge conversation
+LIMITED_SIZE = 2  # the first `chat_version` that tokenizes only the beginning of a huge conversation
 ESSENTIAL = {"tool_calls", "the content of user messages"}  # without these, a model would learn to invent answers
 OPTIONAL = ("system", "input", "context", "history", "tools", "functions", "chat_template_kwargs")  # columns
 NAME_COLUMNS = (
@@ -119,8 +119,8 @@ class Dialogues(Text):
             try:
                 others = {name: value for key, value in record.items() if (name := key.strip().lower()) not in read}
                 cells = [*values, *(others.get(name, "") for name in OPTIONAL)]
-                self._check_size(place, sum(len(str(cell)) for cell in cells))
-                part = self._rendered(values, others)
+                limits.warn_if_long(place, sum(len(str(cell)) for cell in cells))
+                part = self._shortened(self._rendered(values, others))
             except Exception as error:  # a template is a program, and may raise anything
                 raise DataError(f"{place}: {error}") from error
             unread = [f"the column {name!r} is not read" for name, cell in others.items() if cell not in (None, "", [])]
@@ -162,11 +162,14 @@ class Dialogues(Text):
             return []
         return prompt_and_closing(part, self.tokenizer.backend_tokenizer)[1]
 
-    def _check_size(self, place: str, characters: int) -> None:
+    def _shortened(self, part: Part) -> Part:
+        """Drop the end of a huge conversation, which would be truncated after it has taken gigabytes to tokenize."""
         is_limited = self.chat_version >= LIMITED_SIZE  # earlier runs resume with the data that they began with
-        if is_limited and characters > limits.MAX_CONVERSATION:
-            raise ValueError(f"it has {characters:,} characters, and the limit is {limits.MAX_CONVERSATION:,}")
-        limits.warn_if_long(place, characters)
+        if not (is_limited and self.answers_only) or len(part.text) <= limits.MAX_CONVERSATION:
+            return part
+        size = limits.MANY_CHARACTERS
+        answers = [(start, min(end, size)) for start, end in part.answers if start < size]
+        return part._replace(text=part.text[:size], answers=answers)
 
     def _rendered(self, values: Sequence[Any], others: dict[str, Any]) -> Part:
         """Render the values in `columns`. The record's other columns are removed from `others` as they are used."""

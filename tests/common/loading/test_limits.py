@@ -1,15 +1,15 @@
-"""Very large input is read with a warning, or refused beyond the stated limits. Both name its file and line."""
+"""Very large input is read with a warning, and JSON that is too deep is refused. Both name its file and line."""
 
 import pytest
 from conftest import REPOSITORY, error_line
-from support.chats import COUNTING, chat_task
+from support.chats import chat_task
 from support.dialogues import write
 
 from benchmarks.common.loading import limits, tables
 from benchmarks.common.trained_model import Request
 from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.inference import inputs
-from benchmarks.nlp.loading import labelled, messages
+from benchmarks.nlp.loading import dialogues, labelled, messages
 from benchmarks.nlp.loading.texts import Text
 from horovod_dpsgd.errors import DataError
 
@@ -50,14 +50,23 @@ def test_a_large_conversation_is_trained_on_and_named(tmp_path, monkeypatch, cap
     assert line.startswith(f"warning: {tmp_path}/a.jsonl, line 2 has ")
 
 
-def test_a_huge_conversation_is_refused_unless_the_run_began_with_it(tmp_path, monkeypatch):
+def test_a_huge_conversation_trains_the_same_tokens_without_being_tokenized_whole(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "MANY_CHARACTERS", 100)
     monkeypatch.setattr(limits, "MAX_CONVERSATION", 300)
-    recipe = chat_task(tmp_path, COUNTING).recipe
-    records = [{"messages": messages.exchange("a", answer)} for answer in ("b", "b" * 300)]
-    line = error_line(DataError, chat_task, tmp_path, records)
-    assert line.startswith(f"{tmp_path}/a.jsonl, line 2: ") and line.endswith("the limit is 300")
-    recipe.chat_version = 1
-    assert ChatTask(recipe).samples == 1
+    lengths = []
+    parts = dialogues.Dialogues.parts
+
+    def measured(text):
+        for part in parts(text):
+            lengths.append(len(part.text))
+            yield part
+
+    monkeypatch.setattr(dialogues.Dialogues, "parts", measured)
+    task = chat_task(tmp_path, [{"messages": messages.exchange("a", digit * 300)} for digit in "12"])
+    assert set(lengths) == {100}
+    earlier = ChatTask(task.recipe.model_copy(update={"chat_version": 1}))
+    assert sorted(map(list, [*task.train, *task.heldout])) == sorted(map(list, [*earlier.train, *earlier.heldout]))
+    assert max(lengths) > 300
 
 
 @pytest.mark.parametrize("is_predicted", [False, True])
