@@ -151,13 +151,13 @@ def test_all_adapters_of_mamba_get_gradients(tmp_path):
     assert all(weight.grad is not None for weight in model.parameters() if weight.requires_grad)
 
 
-def test_the_export_of_a_write_protected_run_can_be_written_to(tmp_path):
+def test_the_export_of_a_write_protected_run_can_be_written_to_and_stays_private(tmp_path):
     source = tmp_path / "export"
     (source / "code").mkdir(parents=True)
     for folder in (source / "code", source):
         (folder / model_folder.TENSORS).write_text("{}")
-        folder.chmod(0o555)
+        folder.chmod(0o500)
     target = tmp_path / "copy"
     model_folder.copy_files(source, target)
     assert sorted(target.rglob("*")) == [target / "code", target / "code" / model_folder.TENSORS]
-    assert all(folder.stat().st_mode & 0o200 for folder in (target, target / "code"))
+    assert all(folder.stat().st_mode & 0o777 == 0o700 for folder in (target, target / "code"))

@@ -236,9 +236,9 @@ def copy_files(folder: Path, target: Path) -> None:
 
 
 def _copy_folder(folder: Path, target: Path, without: tuple[str, ...] = ()) -> None:
-    """`shutil.copytree` would also copy the permissions, and a run may be write-protected."""
+    """`shutil.copytree` would also copy a write protection. A private folder stays private."""
     paths = [path for path in folder.iterdir() if path.name not in without]
-    target.mkdir(parents=True, exist_ok=True)
+    target.mkdir(folder.stat().st_mode & 0o777 | 0o700, parents=True, exist_ok=True)
     for path in paths:
         if path.is_dir():
             _copy_folder(path, target / path.name)
