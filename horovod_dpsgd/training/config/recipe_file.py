@@ -62,6 +62,8 @@ def load(
     keys, lines = read(path, text)
     is_of_a_run = path.name == "config.yaml" or "format" in keys  # a copy under another name has that key too
     names_compression = "compression" in overrides or topology_choice.names_compression(keys)
+    is_none_in_file = not is_of_a_run and keys.get("compression") == "none"
+    may_hide_none = topology_choice.may_hide_named_none(keys)
     if is_new_run or (resumed and topology_choice.has_other_choice(keys, resumed)):
         keys.update(topology_choice.undone(keys))
     synthetic_lr = keys.pop("synthetic_lr", None)
@@ -101,8 +103,10 @@ def load(
         _keep_settled(keys, resumed)
     recipe = _validated(keys, places, elsewhere)
     recipe.is_model_inherited = recipe.has_model_file and is_of_a_run and "model" not in overrides
-    if is_new_run and recipe.auto_topology and not names_compression:
+    if is_new_run and recipe.auto_topology and not (names_compression or may_hide_none):
         topology_choice.unpin_compression(recipe)
+    if resumed and is_none_in_file and recipe.compression == "none":
+        topology_choice.pin_compression(recipe)
     return recipe
 
 

@@ -261,6 +261,12 @@ def names_compression(keys: Mapping[str, Any]) -> bool:
     return "compression" in keys and keys["compression"] != chosen
 
 
+def may_hide_named_none(keys: Mapping[str, Any]) -> bool:
+    """Return whether a run's hosts had several ranks each. Its compression has then replaced even a named "none"."""
+    choice = keys.get("auto_choice")
+    return isinstance(choice, dict) and ("ranks_per_learner" in choice or choice.get("topology") == Hierarchical.name)
+
+
 def has_other_choice(keys: Mapping[str, Any], stored: Recipe) -> bool:
     """Return whether a resumed run has replaced the choice in its recipe file, which an earlier run has written."""
     return any(keys.get(key) != getattr(stored, key) for key in ("topology", *UNSET))

@@ -165,6 +165,20 @@ def test_a_run_that_has_never_measured_goes_on_as_it_began_on_hosts_with_other_n
         assert run_on("abcd", tmp_path, "", 64, keeps_learners=False) == PAIRS
 
 
+def test_single_ranks_keep_a_none_that_the_file_of_a_resume_names(tmp_path):
+    built_in = REPOSITORY / "benchmarks/cv/recipes/fine-tune-resnet.yaml"
+    (tmp_path / "own.yaml").write_text(built_in.read_text() + "compression: none\n")
+    assert run_on("aa", tmp_path, "--recipe fine-tune-resnet", 32) == PAIRS
+    assert run_on("ab", tmp_path, f"--recipe {tmp_path}/own.yaml", 32, keeps_learners=False) == PAIRS
+
+
+@pytest.mark.parametrize("options", ["", SGD])
+def test_single_ranks_keep_a_none_that_larger_hosts_have_replaced(tmp_path, options):
+    (tmp_path / "new").mkdir()
+    assert run_on("aabb", tmp_path, f"--recipe fine-tune-resnet --set compression=none {options}", 32)[1] == 32
+    assert run_on("ab", tmp_path / "new", f"--recipe {tmp_path}/config.yaml", 32) == PAIRS
+
+
 def test_frozen_weights_do_not_count():
     recipe = read("--recipe fine-tune-resnet")
     topology_choice.settle(recipe, torch.nn.Linear(1000, 1000, device="meta").requires_grad_(False), TWO_HOSTS)
