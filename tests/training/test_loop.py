@@ -127,18 +127,17 @@ def test_an_elastic_job_refuses_a_host_with_other_code(loaded_python, tmp_path):
 def test_the_hosts_of_an_elastic_job_agree_on_its_length_and_intervals(loaded_python, tmp_path):
     words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
     words += [f"--meet={free_address()}", "--job=one", "--max-restarts=0"]
-    command = [*words, "--first-place=0", PROGRAM, "--output", tmp_path / "a"]
+    command = [*words, "--first-place=0", PROGRAM, "--set=task=chat", "--output", tmp_path / "a"]
     first = subprocess.Popen(command, env=environment(), stderr=subprocess.PIPE, text=True)
     other = ["--max-steps=90", "--set=eval_every=7", "--checkpoint-every=20", f"--output={tmp_path}/b"]
-    other += ["--set=chat_version=1"]  # as in a run of format 20, which the first host knows nothing of
+    other += ["--set=task=chat", "--set=chat_version=1"]  # as in a run of format 20, which the first host lacks
     warnings = run([*words, "--first-place=1", str(PROGRAM), *other], HUNG, 0).stderr
     warnings += first.communicate(timeout=HUNG)[1]
     assert first.returncode == 0, warnings
     (steps,) = map(int, re.findall(r"uses the job's max_steps (\d+)", warnings))  # either host may be the earlier one
-    (version,) = map(int, re.findall(r"chat_version (\d) instead", warnings))
     for folder in (tmp_path / "a", tmp_path / "b"):
         assert read_result(folder)["steps"] == steps
-        assert read_result(folder)["config"]["chat_version"] == version
+        assert read_result(folder)["config"]["chat_version"] == 1
         assert weight_of(folder) == pytest.approx(weight_after(steps), rel=1e-5)
 
 

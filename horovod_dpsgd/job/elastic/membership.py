@@ -183,17 +183,25 @@ class Membership:
             return own or next((other.config for other in self._others() if other.config), "")
 
         def why_wait() -> str | None:
-            if known() or self.network.training():
-                return None
-            late = [status.place for status in self._placed() if status.config is None]
-            if late:
-                return f"learner {late[0]} has not read its configuration"
-            return self._why_too_few() or self._why_not_connected()
+            return None if known() or self.network.training() else self._why_configs_are_missing()
 
         with self.network.changed:
             self.network.announce(config=own)
             self._wait_while(why_wait)
             return known()
+
+    def configs_of_job(self) -> list[str]:
+        """Return the configurations of the learners that train, or else of those that the job will begin with."""
+        with self.network.changed:
+            self._wait_while(lambda: None if self.network.training() else self._why_configs_are_missing())
+            statuses = [peer.status for peer in self.network.training().values()] or self._placed()
+            return [status.config for status in statuses if status.config]
+
+    def _why_configs_are_missing(self) -> str | None:
+        late = [status.place for status in self._placed() if status.config is None]
+        if late:
+            return f"learner {late[0]} has not read its configuration"
+        return self._why_too_few() or self._why_not_connected()
 
     def early_mean(self, numbers: list[float]) -> list[float]:
         """Return a mean before the job has begun. The lowest place computes it; later learners get the same result."""

@@ -54,13 +54,19 @@ def read_recipe(
     return recipe
 
 
+def kept_by_job(folder: Path) -> dict[str, Any]:
+    """Return the keys that an elastic job takes from its run, which it continues even without --resume."""
+    if not os.path.exists(folder / CONFIG):
+        return {}
+    stored, _ = recipe_file.read(folder / CONFIG)
+    return {"chat_version": stored.get("chat_version", NEW_CHAT_VERSION)}
+
+
 def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool) -> Recipe:
     overrides = _overrides(args, None, speaks=not elsewhere)
     refuses_legacy = overrides.get("legacy") == []
-    if is_elastic() and args.output and os.path.exists(args.output / CONFIG):
-        # A job of the same name continues its run even without --resume, and needs the masks that it began with
-        stored, _ = recipe_file.read(args.output / CONFIG)
-        overrides.setdefault("chat_version", stored.get("chat_version", NEW_CHAT_VERSION))
+    if is_elastic() and args.output:
+        overrides = kept_by_job(args.output) | overrides
     if overrides.get("init_from") and not args.recipe:
         earlier = saved_model.run_around(Path(os.path.expanduser(str(overrides["init_from"]))))
         if not os.path.exists(earlier / CONFIG):

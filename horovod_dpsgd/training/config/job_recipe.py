@@ -1,7 +1,9 @@
 """Agree on one recipe among the learners of an elastic job, each of which has its own command line."""
 
 import logging
+import zlib
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.job.elastic.learners import Leader
@@ -31,6 +33,12 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     offered = map(_keys, leader.call(_wait_for_offers))
     free = MAY_DIFFER | SETTLED_LATER
     job = next((keys for keys in offered if shaping(keys, free) == shaping(own, free)), own)
+    job = job | {"chat_version": min(job["chat_version"], own["chat_version"])}  # others must still see an old one
+    if "chat" in recipe.task:  # the host that has a run of an earlier release may come last
+        share(leader, recipe.model_copy(update={key: job[key] for key in ADOPTED}))
+        offered = map(_keys, leader.call(lambda membership: membership.configs_of_job()))
+        versions = [keys["chat_version"] for keys in offered if shaping(keys, free) == shaping(own, free)]
+        job["chat_version"] = min(versions, default=job["chat_version"])
     changes = {key: job[key] for key in ADOPTED if job[key] != own[key]}
     if changes and leader.ranks.is_leader:
         described = ", ".join(f"{key} {value} instead of {own[key]}" for key, value in changes.items())
@@ -38,6 +46,16 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     recipe = recipe.model_copy(update=changes)
     share(leader, recipe)
     return recipe
+
+
+def default_folder(job: str, recipe: Recipe) -> Path:
+    """Return the run folder of a job without --output. All learners choose the same one, at any time.
+
+    The name is that of format 20, so that a job finds its run after an upgrade. Later keys must be left out of it.
+    """
+    keys = recipe.model_dump(mode="json", exclude={"chat_version"}) | {"format": 20, "auto_choice": {}}
+    checksum = zlib.crc32((job + recipe_yaml.dump(keys)).encode())
+    return Path("runs", f"{recipe.task}-{recipe.algo}-{checksum:x}")
 
 
 @cache

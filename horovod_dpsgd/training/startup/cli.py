@@ -24,7 +24,7 @@ from horovod_dpsgd.terminal.progress import bar
 from horovod_dpsgd.training import messages
 from horovod_dpsgd.training.config import job_recipe
 from horovod_dpsgd.training.config.arguments import parser
-from horovod_dpsgd.training.config.command_recipe import read_recipe
+from horovod_dpsgd.training.config.command_recipe import kept_by_job, read_recipe
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.coordinators.elastic import check_recipe
 from horovod_dpsgd.training.loop import Trainer
@@ -118,6 +118,9 @@ def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) ->
     leader = cast(ElasticLearners, learners).leader
     if recipe is None:
         recipe = checked_recipe(job_recipe.share(leader, None))
+    if args.output is None:
+        with _reporting_errors():
+            recipe = recipe.model_copy(update=kept_by_job(job_recipe.default_folder(leader.options.job, recipe)))
     return learners, job_recipe.adopt(leader, recipe)
 
 

@@ -3,7 +3,6 @@
 import argparse
 import os
 import time
-import zlib
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -190,11 +189,12 @@ def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool, j
     fitted = recipe.model_copy()
     fitted.fit_batch(size)
     fitted.check_learners(size, resumed=resume and os.path.exists(f"{output}/{CONFIG}"))
-    if job:  # all elastic learners must choose the same name, at any time
-        suffix = f"{zlib.crc32((job + recipe.text()).encode()):x}"
+    if output:
+        folder = output
+    elif job:
+        folder = job_recipe.default_folder(job, recipe)
     else:
-        suffix = f"{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}"
-    folder = output or Path("runs", f"{recipe.task}-{recipe.algo}-{suffix}")
+        folder = Path("runs", f"{recipe.task}-{recipe.algo}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}")
     _claim(folder, resume, job)
     return folder
 

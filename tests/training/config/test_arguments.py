@@ -11,7 +11,7 @@ import yaml
 from conftest import HUNG, REPOSITORY, error_line, run
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.training.config import command_recipe
+from horovod_dpsgd.training.config import command_recipe, job_recipe
 from horovod_dpsgd.training.config.arguments import parser
 from horovod_dpsgd.training.config.command_recipe import read_recipe, recipe_of
 from horovod_dpsgd.training.config.recipe import Recipe
@@ -118,3 +118,9 @@ def test_a_recipe_of_more_than_a_megabyte_is_refused_before_pytorch_is_loaded(tm
     command = [sys.executable, "-X", "importtime", "benchmarks/cv/train.py", f"--recipe={tmp_path}/large.yaml"]
     printed = run(command, HUNG, 2).stderr
     assert "too large for a recipe" in printed and " torch\n" not in printed
+
+
+def test_an_elastic_job_without_output_finds_the_folder_that_version_0_11_gave_it():
+    words = ["--recipe=mnist-default", "--device=cpu", "--data-dir=/data"]
+    recipe = recipe_of(words, REPOSITORY / "benchmarks/cv/recipes")
+    assert job_recipe.default_folder("one", recipe).name.endswith("-dpsgd-6a2717af")

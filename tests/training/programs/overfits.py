@@ -49,4 +49,4 @@ class Overfits(Task):
 
 
 if __name__ == "__main__":
-    main("", {"overfits": Overfits}, Path(__file__).parent, "overfits")
+    main("", {"overfits": Overfits, "chat": Overfits}, Path(__file__).parent, "overfits")
