@@ -18,6 +18,7 @@ from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.whereabouts import Record
+from horovod_dpsgd.pytorch import common_calls
 from horovod_dpsgd.script.step.participant import inspect_script, open_in
 from horovod_dpsgd.script.step.step_reports import READ_EVERY
 from horovod_dpsgd.system import processes
@@ -67,6 +68,7 @@ class Callers:
         self._missed: set[Call] = set()  # that have lacked some rank before
         if not job.group.uses_mpi:  # there the end is a collective call
             processes.at_orderly_exit(lambda: self._send(Message.HAS_ENDED, None, self._others))
+        common_calls.start()
         _answer_without_optimizers(job)
 
     def are_all(self, job: Learners, call: Call, of_learner: Container[int]) -> bool:

@@ -53,7 +53,7 @@ class Script(NamedTuple):
     """What the optimizers of a process know about its script.
 
     Attributes:
-        collectives: The calls that it has begun in the default process group.
+        collectives: The calls that it has begun in the default process group. See `common_calls`.
         spare_steps: How many further steps the others can finish without it.
         left_out: The current step, if the script has gone on without it. That is a skip only if another has taken it.
         steps: The steps that its optimizers have begun, by any algorithm.

@@ -128,12 +128,18 @@ def collectives_so_far() -> int:
     return sum(private(group, "_get_sequence_number_for_group", purpose)() for group in _script_groups())
 
 
+def world() -> distributed.ProcessGroup | None:
+    """Return the default process group, if there is one that counts its calls. `group.WORLD` might make one."""
+    group = private(distributed_c10d, "_world", "find the script's process groups").default_pg
+    return group if group in _script_groups() else None
+
+
 def collectives_of_all_ranks() -> int:
     """Return the number of calls that the script has begun in the default process group. Any thread may ask."""
-    world = private(distributed_c10d, "_world", "find the script's process groups").default_pg
-    if world is None or world not in _script_groups():
+    group = world()
+    if group is None:
         return 0
-    return int(private(world, "_get_sequence_number_for_group", "keep learners in step when one skips an update")())
+    return int(private(group, "_get_sequence_number_for_group", "keep learners in step when one skips an update")())
 
 
 class LargestMessage(TorchDispatchMode):

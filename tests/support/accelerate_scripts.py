@@ -11,7 +11,7 @@ import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
-from torch import nn
+from torch import distributed, nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict
 from torch.utils._pytree import tree_leaves
 from torch.utils.checkpoint import checkpoint
@@ -213,6 +213,26 @@ def check_the_mean_is_saved_after_unequal_steps(options):
         assert distinct([script.accelerator.get_state_dict(script.model)["0.weight"]]) == 1
     if dpsgd.rank() >= 2:
         script.optimizer.step()
+    script.accelerator.free_memory()
+
+
+def check_messages_between_two_ranks_put_none_ahead(options, folder):
+    """Rank 0 has more of them than the others. Yet `monitored_barrier`, which consists of them, shows a lone save."""
+    distributed.monitored_barrier()
+    script = Denoising(options)
+    assert distinct(script.model.parameters()) == 1
+    script.train(range(1))
+    job = dpsgd.init()
+    if job.rank == 0:
+        for _ in range(1, job.size):
+            distributed.recv(torch.ones(1))
+    else:
+        distributed.send(torch.ones(1), 0)
+    assert len(set(job.gather(job.whereabouts.record().script.collectives))) == 1
+    assert distinct([script.accelerator.get_state_dict(script.model)["0.weight"]]) == 1
+    if job.rank == 0:
+        script.accelerator.save_model(script.model, folder)
+    distributed.monitored_barrier()
     script.accelerator.free_memory()
 
 

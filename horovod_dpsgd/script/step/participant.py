@@ -24,7 +24,7 @@ from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.whereabouts import Script
-from horovod_dpsgd.pytorch import process_groups
+from horovod_dpsgd.pytorch import common_calls
 from horovod_dpsgd.pytorch.tensors import hidden_from_autograd
 from horovod_dpsgd.script.checks import RuntimeChecks
 from horovod_dpsgd.script.checks.early_evaluation import EarlyEvaluationCheck
@@ -520,7 +520,7 @@ def answer_peers(job: Group, is_waiting: bool = True) -> None:
 
 def inspect_script(job: Group) -> Script:
     """Return how far this process's script has come, for learners that wait for it."""
-    collectives = process_groups.collectives_of_all_ranks()
+    collectives = common_calls.so_far()
     participants = open_in[job].copy()  # another thread calls this
     skips = [each.skips.possible_skip() for each in participants]
     left_out = [each.skips.left_out() for each in participants]

@@ -643,6 +643,7 @@ if (KIND, HOSTS) == ("trainer", 2):
     outcome(trainer, OPTIONS, Path("converted-0"), resumes=True)  # which checks in each step that the ranks agree
     accelerate_scripts.check_the_mean_is_saved_after_unequal_steps(OPTIONS)
     accelerate_scripts.check_all_learners_resume_from_the_main_process(OPTIONS, Path("alone"))
+    accelerate_scripts.check_messages_between_two_ranks_put_none_ahead(OPTIONS, Path("messages"))
     accelerate_scripts.check_a_search_for_the_learning_rate_comes_first(OPTIONS)
     accelerate_scripts.check_gradients_that_nobody_averages_are_reported(OPTIONS)
 dpsgd.init().barrier()
