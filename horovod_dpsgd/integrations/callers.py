@@ -32,10 +32,15 @@ class Call(NamedTuple):
     Attributes:
         name: For messages.
         detail: Tells apart calls of one name. Such a call gives way to one without it, which has more to lose.
+        is_mean: Whether all that it needs of the other ranks is `averaged()`, by whichever call they come there.
     """
 
     name: str
     detail: str = ""
+    is_mean: bool = False
+
+    def pairs_with(self, other: "Call") -> bool:
+        return self == other or (self.is_mean and other.is_mean)
 
 
 class Place(NamedTuple):
@@ -79,16 +84,17 @@ class Callers:
         """
         place = _place(job, call)
         wait = partial(self._wait, job, call, of_learner)
+        in_mean = partial(self._in_mean, job, call)
         if job.rank > 0:
             self._send(Message.WAITS, place, [0])
-            wait(lambda: place in self._answers)
-            are_all = self._answers.pop(place, False)
-            if not are_all:
+            wait(lambda: place in self._answers or bool(in_mean()))
+            if not self._answers.get(place):
                 self._send(Message.HAS_GONE_ON, place, [0])
+            are_all = self._answers.pop(place, bool(in_mean()))
         else:
-            wait(lambda: self._is_decided(place))
+            wait(lambda: self._is_decided(place, in_mean()))
             callers = self._callers(place)
-            are_all = len(callers) == len(self._others)
+            are_all = len({*callers, *in_mean()}) == len(self._others)
             self._answer(callers, are_all)
         if not are_all:
             self._missed.add(call)
@@ -103,15 +109,26 @@ class Callers:
             self.are_all(job, call, range(job.size))
 
     def _callers(self, place: Place) -> list[int]:
-        return [rank for rank, other in self._waiting.items() if other._replace(steps=place.steps) == place]
+        return [rank for rank, call in self._calls_at(place).items() if call.pairs_with(place.call)]
 
-    def _is_decided(self, place: Place) -> bool:
+    def _calls_at(self, place: Place) -> dict[int, Call]:
+        return {rank: other.call for rank, other in self._waiting.items() if other.collectives == place.collectives}
+
+    def _in_mean(self, job: Learners, call: Call) -> set[int]:
+        """Return the ranks that take part in this call by `averaged()` itself, which sends no message."""
+        if not call.is_mean:
+            return set()
+        own = job.whereabouts.record()
+        records = job.whereabouts.records()
+        return {k for k in self._others if k in records and _awaits_mean(records[k], own, call in self._missed)}
+
+    def _is_decided(self, place: Place, in_mean: set[int]) -> bool:
         """On rank 0: return whether all others are in this call, or one is in the next."""
-        calls = {rank: other.call for rank, other in self._waiting.items() if other.collectives == place.collectives}
+        calls = self._calls_at(place)
         if not place.call.detail:
             self._answer([rank for rank, call in calls.items() if call.detail], False)
-        is_in_next_call = any(call != place.call for rank, call in calls.items() if rank in self._waiting)
-        return is_in_next_call or len(self._callers(place)) == len(self._others)
+        is_in_next_call = any(not call.pairs_with(place.call) for call in self._calls_at(place).values())
+        return is_in_next_call or len({*self._callers(place), *in_mean}) == len(self._others)
 
     def _answer(self, ranks: Iterable[int], are_all: bool) -> None:
         for rank in ranks:
@@ -146,7 +163,8 @@ class Callers:
                 job.whereabouts.ask()
             records = job.whereabouts.records()
             mates = of_learner if time.perf_counter() > start + OUTDATED else ()
-            has_gone_on = any(_is_past(records[k], own, k in mates, was_missed) for k in self._others if k in records)
+            elsewhere = (records.keys() & self._others) - self._in_mean(job, call)
+            has_gone_on = any(_is_past(records[k], own, k in mates, was_missed) for k in elsewhere)
             if has_gone_on:
                 self._mailbox.refresh()  # its last message may be on the way
             self._receive()
@@ -178,6 +196,12 @@ def _is_past(other: Record, own: Record, is_of_learner: bool, was_missed: bool) 
     # More steps alone prove nothing, after a skipped step or in an asynchronous job
     is_stuck = "step()" in (other.call, other.call_in_subgroup)
     return other.script.steps > own.script.steps and (was_missed or is_stuck)
+
+
+def _awaits_mean(other: Record, own: Record, was_missed: bool) -> bool:
+    """Return whether the `other` record is from an `averaged()` that waits for this process, at this place."""
+    before = other._replace(collectives=own.collectives)  # without the collective call in which it waits
+    return other.means > own.means and not _is_past(before, own, False, was_missed)
 
 
 def _answer_without_optimizers(job: Learners) -> None:

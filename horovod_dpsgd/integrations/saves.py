@@ -38,15 +38,19 @@ class Saves:
     def _has_several_learners(self) -> bool:
         return any(each.participant.replica.counterparts.size > 1 for each in self._mean.optimizers)
 
-    def needs_mean(self, call: str) -> bool:
-        """Return whether there are several learners, and all their ranks make this call."""
+    def needs_mean(self, call: str, is_mean: bool = False) -> bool:
+        """Return whether there are several learners, and all their ranks make this call.
+
+        Args:
+            is_mean: Whether the call needs only the mean of them, so that any other such call will do.
+        """
         if not self._has_several_learners:
             return False
         algorithm = self._mean.optimizers[0].algorithm
         job = algorithm.learners
         replica = algorithm.replica
         of_learner = replica.gradients.ranks.whereabouts.job_ranks if isinstance(replica, Replicated) else ()
-        if callers.of(job).are_all(job, callers.Call(call), of_learner):
+        if callers.of(job).are_all(job, callers.Call(call, is_mean=is_mean), of_learner):
             return True
         if job.rank == 0 and algorithm.topology is not None and not self._mean.is_on:
             self._warn_once(ALONE, call, self.averaged_by, subject=call)
@@ -71,7 +75,7 @@ class Saves:
     def weights(self, call: str) -> Iterator[None]:
         """Inside the block the models hold the weights that this call is to save."""
         with ExitStack() as stack:
-            if processes.is_elastic() or self._mean.is_on or self.needs_mean(call):
+            if processes.is_elastic() or self._mean.is_on or self.needs_mean(call, is_mean=True):
                 stack.enter_context(self._mean.on())
             else:
                 stack.enter_context(self.without_mean(call))

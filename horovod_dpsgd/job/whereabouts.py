@@ -71,6 +71,7 @@ class Record(NamedTuple):
 
     Attributes:
         call_in_subgroup: Like `call`, if it waits among only some of the job's ranks.
+        means: How often it has entered `averaged()`.
     """
 
     script: Script
@@ -78,6 +79,7 @@ class Record(NamedTuple):
     collectives: int
     steps: int
     call_in_subgroup: str = ""
+    means: int = 0
 
 
 class Whereabouts:
@@ -89,6 +91,7 @@ class Whereabouts:
 
     Attributes:
         collectives, steps: The collective calls, and the steps of a script's optimizers, that this rank has begun.
+        means: How often it has entered `averaged()`.
         of_job: The whereabouts of all processes, where these ranks are only some of them.
         job_ranks: The number that each of these ranks has in the whole job, by which messages name it.
         inspect_script: Returns what is known about the script. Any thread may call it.
@@ -99,7 +102,7 @@ class Whereabouts:
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
         self.rank = rank
-        self.collectives = self.steps = 0
+        self.collectives = self.steps = self.means = 0
         self.of_job = self
         self.job_ranks: Sequence[int] = range(len(hosts))
         self.inspect_script: Callable[[], Script] = Script
@@ -346,7 +349,9 @@ class Whereabouts:
     def record(self) -> Record:
         script = self.of_job.inspect_script()  # first: the script may be running, and must not seem to lack a step
         script = script._replace(skip=self.of_job.noted_skip or script.skip)
-        return Record(script, self._waits_in, self.collectives, self.steps, self._waiting_subgroup._waits_in)
+        in_subgroup = self._waiting_subgroup._waits_in
+        # `means` last, or a collective call of `averaged()` might seem to be another one
+        return Record(script, self._waits_in, self.collectives, self.steps, in_subgroup, self.means)
 
     def _tell_record(self) -> None:
         with self._lock:

@@ -5,6 +5,7 @@ import io
 import time
 import weakref
 from contextlib import nullcontext
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -234,6 +235,37 @@ def check_messages_between_two_ranks_put_none_ahead(options, folder):
         script.accelerator.save_model(script.model, folder)
     distributed.monitored_barrier()
     script.accelerator.free_memory()
+
+
+def check_ranks_come_to_the_mean_by_different_calls(options, folder):
+    script = Denoising(options | {"compression": "none"})
+    accelerator = script.accelerator
+
+    def save_model():
+        accelerator.save_model(script.model, folder, safe_serialization=False)
+        return torch.load(folder / "pytorch_model.bin")["0.weight"]
+
+    def get_state_dict():
+        return accelerator.get_state_dict(script.model)["0.weight"]
+
+    def averaged(owner=accelerator):
+        with owner.averaged():
+            return script.model[0].weight.detach().clone()
+
+    rows = [
+        (save_model, get_state_dict, get_state_dict, get_state_dict),
+        (save_model, averaged, get_state_dict, partial(averaged, script.optimizer.optimizer)),
+        (averaged, get_state_dict, get_state_dict, averaged),
+    ]
+    for step, calls in enumerate(rows):
+        script.train([step])
+        weight = calls[dpsgd.rank()]()
+        torch.testing.assert_close(weight, dpsgd.init().mean(script.model[0].weight))
+    if accelerator.is_main_process:
+        assert torch.equal(save_model(), script.model[0].weight)
+    accelerator.wait_for_everyone()
+    assert distinct([averaged()]) == 1
+    accelerator.free_memory()
 
 
 def check_scripts_for_the_model_without_a_wrapper(options):

@@ -644,6 +644,7 @@ if (KIND, HOSTS) == ("trainer", 2):
     accelerate_scripts.check_the_mean_is_saved_after_unequal_steps(OPTIONS)
     accelerate_scripts.check_all_learners_resume_from_the_main_process(OPTIONS, Path("alone"))
     accelerate_scripts.check_messages_between_two_ranks_put_none_ahead(OPTIONS, Path("messages"))
+    accelerate_scripts.check_ranks_come_to_the_mean_by_different_calls(OPTIONS, Path("mixed"))
     accelerate_scripts.check_a_search_for_the_learning_rate_comes_first(OPTIONS)
     accelerate_scripts.check_gradients_that_nobody_averages_are_reported(OPTIONS)
 dpsgd.init().barrier()
