@@ -1,9 +1,10 @@
 """Find out whether all ranks of a fixed group make a call, or only some, as under `if accelerator.is_main_process`.
 
 Rank 0 waits until all have made the same call, or until one has gone on without it: to a later step, to a collective
-call, or to its end. No time limit decides that, so a slow rank is never left out.
+call, or to its end. No time limit decides that for a save, so a slow rank is never left out of the mean.
 """
 
+import math
 import threading
 import time
 from collections.abc import Callable, Container, Iterable
@@ -76,14 +77,16 @@ class Callers:
         common_calls.start()
         _answer_without_optimizers(job)
 
-    def are_all(self, job: Learners, call: Call, of_learner: Container[int]) -> bool:
+    def are_all(self, job: Learners, call: Call, of_learner: Container[int], patience: float = math.inf) -> bool:
         """Return whether all ranks make this call.
 
         Args:
             of_learner: The ranks of this learner.
+            patience: Seconds after which a rank counts as absent. One that waits for this rank by the script's own
+                means, such as a file or another process group, cannot be told from a slow one.
         """
         place = _place(job, call)
-        wait = partial(self._wait, job, call, of_learner)
+        wait = partial(self._wait, job, call, of_learner, patience)
         in_mean = partial(self._in_mean, job, call)
         if job.rank > 0:
             self._send(Message.WAITS, place, [0])
@@ -149,8 +152,10 @@ class Callers:
             else:
                 self._answers = {place: message is Message.ALL_CALL}
 
-    def _wait(self, job: Learners, call: Call, of_learner: Container[int], done: Callable[[], bool]) -> None:
-        """Wait until `done`, or until a rank that this one talks to has gone on."""
+    def _wait(
+        self, job: Learners, call: Call, of_learner: Container[int], patience: float, done: Callable[[], bool]
+    ) -> None:
+        """Wait until `done`, or until a rank that this one talks to has gone on, for at most `patience` seconds."""
         own = job.whereabouts.record()
         was_missed = call in self._missed
         polls = 0
@@ -165,6 +170,7 @@ class Callers:
             mates = of_learner if time.perf_counter() > start + OUTDATED else ()
             elsewhere = (records.keys() & self._others) - self._in_mean(job, call)
             has_gone_on = any(_is_past(records[k], own, k in mates, was_missed) for k in elsewhere)
+            has_gone_on |= time.perf_counter() > start + patience
             if has_gone_on:
                 self._mailbox.refresh()  # its last message may be on the way
             self._receive()

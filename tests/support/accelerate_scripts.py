@@ -5,6 +5,7 @@ import io
 import time
 import weakref
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import partial
 from unittest import mock
 
@@ -265,6 +266,20 @@ def check_ranks_come_to_the_mean_by_different_calls(options, folder):
         assert torch.equal(save_model(), script.model[0].weight)
     accelerator.wait_for_everyone()
     assert distinct([averaged()]) == 1
+    accelerator.free_memory()
+
+
+def check_a_rank_prepares_while_the_other_waits_unseen(options):
+    """Only the wait that cannot end otherwise has a short limit."""
+    accelerator = start(options)
+    side = distributed.new_group(backend="gloo")
+    torch.manual_seed(dpsgd.rank())
+    for alone in range(2):
+        if dpsgd.rank() == alone:
+            with mock.patch.object(accelerator._shared, "job", replace(accelerator._shared.job, stall_timeout=0.1)):
+                assert accelerator.prepare(network())(batch(0)).requires_grad
+        distributed.barrier(side)
+        assert distinct(accelerator.prepare(network()).parameters()) == 1
     accelerator.free_memory()
 
 

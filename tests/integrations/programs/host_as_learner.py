@@ -636,6 +636,7 @@ if (KIND, HOSTS) == ("accelerate", 1):
     accelerate_scripts.check_scripts_for_the_model_without_a_wrapper(OPTIONS)
     accelerate_scripts.check_a_model_is_prepared_again_after_free_memory(OPTIONS)
     accelerate_scripts.check_models_that_are_not_shared(OPTIONS)
+    accelerate_scripts.check_a_rank_prepares_while_the_other_waits_unseen(OPTIONS)
     accelerate_scripts.check_an_evaluation_runs_on_ranks_that_make_no_learners()
     accelerate_scripts.check_unequal_numbers_of_passes_inside_no_sync(OPTIONS)
 if (KIND, HOSTS) == ("trainer", 2):
