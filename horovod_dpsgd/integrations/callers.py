@@ -1,9 +1,10 @@
 """Find out whether all ranks of a fixed group make a call, or only some, as under `if accelerator.is_main_process`.
 
 Rank 0 waits until all have made the same call, or until one has gone on without it: to a later step, to a collective
-call, or to its end. No time limit decides that, so a slow rank is never left out.
+call, or to its end. No time limit decides that for a save, so a slow rank is never left out of the mean.
 """
 
+import math
 import threading
 import time
 from collections.abc import Callable, Container, Iterable
@@ -18,6 +19,7 @@ from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.whereabouts import Record
+from horovod_dpsgd.pytorch import common_calls
 from horovod_dpsgd.script.step.participant import inspect_script, open_in
 from horovod_dpsgd.script.step.step_reports import READ_EVERY
 from horovod_dpsgd.system import processes
@@ -31,10 +33,15 @@ class Call(NamedTuple):
     Attributes:
         name: For messages.
         detail: Tells apart calls of one name. Such a call gives way to one without it, which has more to lose.
+        is_mean: Whether all that it needs of the other ranks is `averaged()`, by whichever call they come there.
     """
 
     name: str
     detail: str = ""
+    is_mean: bool = False
+
+    def pairs_with(self, other: "Call") -> bool:
+        return self == other or (self.is_mean and other.is_mean)
 
 
 class Place(NamedTuple):
@@ -67,26 +74,30 @@ class Callers:
         self._missed: set[Call] = set()  # that have lacked some rank before
         if not job.group.uses_mpi:  # there the end is a collective call
             processes.at_orderly_exit(lambda: self._send(Message.HAS_ENDED, None, self._others))
+        common_calls.start()
         _answer_without_optimizers(job)
 
-    def are_all(self, job: Learners, call: Call, of_learner: Container[int]) -> bool:
+    def are_all(self, job: Learners, call: Call, of_learner: Container[int], patience: float = math.inf) -> bool:
         """Return whether all ranks make this call.
 
         Args:
             of_learner: The ranks of this learner.
+            patience: Seconds after which a rank counts as absent. One that waits for this rank by the script's own
+                means, such as a file or another process group, cannot be told from a slow one.
         """
         place = _place(job, call)
-        wait = partial(self._wait, job, call, of_learner)
+        wait = partial(self._wait, job, call, of_learner, patience)
+        in_mean = partial(self._in_mean, job, call)
         if job.rank > 0:
             self._send(Message.WAITS, place, [0])
-            wait(lambda: place in self._answers)
-            are_all = self._answers.pop(place, False)
-            if not are_all:
+            wait(lambda: place in self._answers or bool(in_mean()))
+            if not self._answers.get(place):
                 self._send(Message.HAS_GONE_ON, place, [0])
+            are_all = self._answers.pop(place, bool(in_mean()))
         else:
-            wait(lambda: self._is_decided(place))
+            wait(lambda: self._is_decided(place, in_mean()))
             callers = self._callers(place)
-            are_all = len(callers) == len(self._others)
+            are_all = len({*callers, *in_mean()}) == len(self._others)
             self._answer(callers, are_all)
         if not are_all:
             self._missed.add(call)
@@ -101,15 +112,26 @@ class Callers:
             self.are_all(job, call, range(job.size))
 
     def _callers(self, place: Place) -> list[int]:
-        return [rank for rank, other in self._waiting.items() if other._replace(steps=place.steps) == place]
+        return [rank for rank, call in self._calls_at(place).items() if call.pairs_with(place.call)]
 
-    def _is_decided(self, place: Place) -> bool:
+    def _calls_at(self, place: Place) -> dict[int, Call]:
+        return {rank: other.call for rank, other in self._waiting.items() if other.collectives == place.collectives}
+
+    def _in_mean(self, job: Learners, call: Call) -> set[int]:
+        """Return the ranks that take part in this call by `averaged()` itself, which sends no message."""
+        if not call.is_mean:
+            return set()
+        own = job.whereabouts.record()
+        records = job.whereabouts.records()
+        return {k for k in self._others if k in records and _awaits_mean(records[k], own, call in self._missed)}
+
+    def _is_decided(self, place: Place, in_mean: set[int]) -> bool:
         """On rank 0: return whether all others are in this call, or one is in the next."""
-        calls = {rank: other.call for rank, other in self._waiting.items() if other.collectives == place.collectives}
+        calls = self._calls_at(place)
         if not place.call.detail:
             self._answer([rank for rank, call in calls.items() if call.detail], False)
-        is_in_next_call = any(call != place.call for rank, call in calls.items() if rank in self._waiting)
-        return is_in_next_call or len(self._callers(place)) == len(self._others)
+        is_in_next_call = any(not call.pairs_with(place.call) for call in self._calls_at(place).values())
+        return is_in_next_call or len({*self._callers(place), *in_mean}) == len(self._others)
 
     def _answer(self, ranks: Iterable[int], are_all: bool) -> None:
         for rank in ranks:
@@ -130,8 +152,10 @@ class Callers:
             else:
                 self._answers = {place: message is Message.ALL_CALL}
 
-    def _wait(self, job: Learners, call: Call, of_learner: Container[int], done: Callable[[], bool]) -> None:
-        """Wait until `done`, or until a rank that this one talks to has gone on."""
+    def _wait(
+        self, job: Learners, call: Call, of_learner: Container[int], patience: float, done: Callable[[], bool]
+    ) -> None:
+        """Wait until `done`, or until a rank that this one talks to has gone on, for at most `patience` seconds."""
         own = job.whereabouts.record()
         was_missed = call in self._missed
         polls = 0
@@ -144,7 +168,9 @@ class Callers:
                 job.whereabouts.ask()
             records = job.whereabouts.records()
             mates = of_learner if time.perf_counter() > start + OUTDATED else ()
-            has_gone_on = any(_is_past(records[k], own, k in mates, was_missed) for k in self._others if k in records)
+            elsewhere = (records.keys() & self._others) - self._in_mean(job, call)
+            has_gone_on = any(_is_past(records[k], own, k in mates, was_missed) for k in elsewhere)
+            has_gone_on |= time.perf_counter() > start + patience
             if has_gone_on:
                 self._mailbox.refresh()  # its last message may be on the way
             self._receive()
@@ -176,6 +202,12 @@ def _is_past(other: Record, own: Record, is_of_learner: bool, was_missed: bool) 
     # More steps alone prove nothing, after a skipped step or in an asynchronous job
     is_stuck = "step()" in (other.call, other.call_in_subgroup)
     return other.script.steps > own.script.steps and (was_missed or is_stuck)
+
+
+def _awaits_mean(other: Record, own: Record, was_missed: bool) -> bool:
+    """Return whether the `other` record is from an `averaged()` that waits for this process, at this place."""
+    before = other._replace(collectives=own.collectives)  # without the collective call in which it waits
+    return other.means > own.means and not _is_past(before, own, False, was_missed)
 
 
 def _answer_without_optimizers(job: Learners) -> None:

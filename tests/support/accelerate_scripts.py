@@ -5,13 +5,15 @@ import io
 import time
 import weakref
 from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 from unittest import mock
 
 import pytest
 import torch
 from accelerate import Accelerator
 from accelerate.utils import DDPCommunicationHookType, DistributedDataParallelKwargs
-from torch import nn
+from torch import distributed, nn
 from torch.distributed.checkpoint.state_dict import get_model_state_dict
 from torch.utils.checkpoint import checkpoint
 
@@ -218,6 +220,71 @@ def check_the_mean_is_saved_after_unequal_steps(options):
     if dpsgd.rank() >= 2:
         script.optimizer.step()
     script.accelerator.free_memory()
+
+
+def check_messages_between_two_ranks_put_none_ahead(options, folder):
+    """Rank 0 has more of them than the others. Yet `monitored_barrier`, which consists of them, shows a lone save."""
+    distributed.monitored_barrier()
+    script = Denoising(options)
+    assert distinct(script.model.parameters()) == 1
+    script.train(range(1))
+    job = dpsgd.init()
+    if job.rank == 0:
+        for _ in range(1, job.size):
+            distributed.recv(torch.ones(1))
+    else:
+        distributed.send(torch.ones(1), 0)
+    assert len(set(job.gather(job.whereabouts.record().script.collectives))) == 1
+    assert distinct([script.accelerator.get_state_dict(script.model)["0.weight"]]) == 1
+    if job.rank == 0:
+        script.accelerator.save_model(script.model, folder)
+    distributed.monitored_barrier()
+    script.accelerator.free_memory()
+
+
+def check_ranks_come_to_the_mean_by_different_calls(options, folder):
+    script = Denoising(options | {"compression": "none"})
+    accelerator = script.accelerator
+
+    def save_model():
+        accelerator.save_model(script.model, folder, safe_serialization=False)
+        return torch.load(folder / "pytorch_model.bin")["0.weight"]
+
+    def get_state_dict():
+        return accelerator.get_state_dict(script.model)["0.weight"]
+
+    def averaged(owner=accelerator):
+        with owner.averaged():
+            return script.model[0].weight.detach().clone()
+
+    rows = [
+        (save_model, get_state_dict, get_state_dict, get_state_dict),
+        (save_model, averaged, get_state_dict, partial(averaged, script.optimizer.optimizer)),
+        (averaged, get_state_dict, get_state_dict, averaged),
+    ]
+    for step, calls in enumerate(rows):
+        script.train([step])
+        weight = calls[dpsgd.rank()]()
+        torch.testing.assert_close(weight, dpsgd.init().mean(script.model[0].weight))
+    if accelerator.is_main_process:
+        assert torch.equal(save_model(), script.model[0].weight)
+    accelerator.wait_for_everyone()
+    assert distinct([averaged()]) == 1
+    accelerator.free_memory()
+
+
+def check_a_rank_prepares_while_the_other_waits_unseen(options):
+    """Only the wait that cannot end otherwise has a short limit."""
+    accelerator = start(options)
+    side = distributed.new_group(backend="gloo")
+    torch.manual_seed(dpsgd.rank())
+    for alone in range(2):
+        if dpsgd.rank() == alone:
+            with mock.patch.object(accelerator._shared, "job", replace(accelerator._shared.job, stall_timeout=0.1)):
+                assert accelerator.prepare(network())(batch(0)).requires_grad
+        distributed.barrier(side)
+        assert distinct(accelerator.prepare(network()).parameters()) == 1
+    accelerator.free_memory()
 
 
 def check_scripts_for_the_model_without_a_wrapper(options):

@@ -637,6 +637,7 @@ if (KIND, HOSTS) == ("accelerate", 1):
     accelerate_scripts.check_a_model_is_prepared_again_after_free_memory(OPTIONS)
     accelerate_scripts.check_models_that_are_not_shared(OPTIONS)
     accelerate_scripts.check_passes_beside_the_wrapper_are_each_ranks_own(OPTIONS)
+    accelerate_scripts.check_a_rank_prepares_while_the_other_waits_unseen(OPTIONS)
     accelerate_scripts.check_an_evaluation_runs_on_ranks_that_make_no_learners()
     accelerate_scripts.check_unequal_numbers_of_passes_inside_no_sync(OPTIONS)
 if (KIND, HOSTS) == ("trainer", 2):
@@ -646,6 +647,8 @@ if (KIND, HOSTS) == ("trainer", 2):
     accelerate_scripts.check_all_learners_resume_from_the_main_process(OPTIONS, Path("alone"))
     accelerate_scripts.check_passes_beside_the_wrapper_are_each_ranks_own(OPTIONS)
     accelerate_scripts.check_a_copy_that_is_prepared_between_steps_keeps_its_learners_weights(OPTIONS)
+    accelerate_scripts.check_messages_between_two_ranks_put_none_ahead(OPTIONS, Path("messages"))
+    accelerate_scripts.check_ranks_come_to_the_mean_by_different_calls(OPTIONS, Path("mixed"))
     accelerate_scripts.check_a_search_for_the_learning_rate_comes_first(OPTIONS)
     accelerate_scripts.check_gradients_that_nobody_averages_are_reported(OPTIONS)
     accelerate_scripts.check_a_script_without_a_prepared_optimizer_is_refused(OPTIONS)
