@@ -3,9 +3,9 @@
 That is before a training pass, and on entering `averaged()`. Trainer and accelerate broadcast after the last backward
 pass instead. Only buffers of the state dict are sent, and usually not BatchNorm's statistics.
 
-DDP also broadcasts before a step's first pass inside `no_sync()`. One rank may run such a pass alone, so that broadcast
-takes place in the step before it. The buffers change only in the pass, since the script may read each rank's own first.
-This misses what rank 0 writes in between. So it ends after the first step in which all ranks have accumulated.
+DDP also broadcasts before a step's first pass inside `no_sync()`. One rank may run such a pass alone, which
+`status_rounds` finds out. The broadcast then waits for the next pass outside `no_sync()`. Once all ranks have met in a
+pass inside it, the script is known to accumulate gradients, and nobody asks any more.
 """
 
 from collections.abc import Iterator
@@ -19,7 +19,7 @@ from horovod_dpsgd.algorithms.learner.learner_gradients import LearnerGradients,
 from horovod_dpsgd.gossip.buckets import in_buckets
 from horovod_dpsgd.pytorch import ddp, devices
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
-from horovod_dpsgd.pytorch.tensors import is_writable, version
+from horovod_dpsgd.pytorch.tensors import is_writable
 
 BROADCAST = "the broadcast of buffers"  # in stall messages
 
@@ -62,10 +62,7 @@ class BufferBroadcast:
         self._around = around
         self._with_statistics = with_statistics
         self._is_due = True
-        self._has_accumulated = False  # this rank, since the last step
         self._do_all_accumulate = False
-        self._versions_at_step = self._versions()
-        self._received: dict[str, Tensor] = {}  # in the last step
         self._last_pass = gradients.last_pass  # that a broadcast has followed
 
     def before_forward(self) -> None:
@@ -74,32 +71,15 @@ class BufferBroadcast:
             return
         is_synchronized = getattr(self._around, "would_synchronize", True) and not self._gradients.is_paused
         may_be_alone = self._around is not None and not (is_synchronized or self._do_all_accumulate)
-        self._has_accumulated |= not is_synchronized
-        if self._is_due and may_be_alone and self._versions() == self._versions_at_step:
-            for name, values in self._received.items():
-                self.module.get_buffer(name).data.copy_(values)
+        if self._is_due and may_be_alone:
+            are_all_here = self._gradients.are_all_in_unless_alone(Phase.BUFFERS)
+            if are_all_here is None:
+                return  # the broadcast stays due, as on the ranks without this pass
+            if are_all_here:
+                self.broadcast(is_accumulating=True)
         elif self._is_due:
             self._broadcast_if_all_do()
-        self._received = {}
         self._is_due = is_synchronized
-
-    def before_step(self) -> None:
-        """Broadcast for the next pass, which may be inside `no_sync()`."""
-        has_accumulated = self._has_accumulated
-        self._has_accumulated = False
-        if self._around is None or self._do_all_accumulate or not self._is_due:
-            return
-        self._versions_at_step = self._versions()
-        self._received = {}
-        if self._gradients.are_all_in(Phase.BUFFERS):
-            self._do_all_accumulate = all(self._gradients.ranks.gather(has_accumulated, BROADCAST))
-            self._received = {name: buffer.clone() for name, buffer in self._common().items()}
-            self._send(self._received)
-
-    def _versions(self) -> list[object]:
-        """Return something that changes when the script writes to a buffer."""
-        buffers = shared_buffers(self.module).values()
-        return [(buffer.data_ptr(), 0 if buffer.is_inference() else version(buffer)) for buffer in buffers]
 
     @contextmanager
     def after_backward(self) -> Iterator[None]:
@@ -123,22 +103,21 @@ class BufferBroadcast:
         if self._gradients.are_all_in(Phase.BUFFERS):
             self.broadcast()
 
-    def broadcast(self) -> None:
-        """Collective among the learner's ranks."""
-        self._is_due = False
-        self._send(self._common())
+    def broadcast(self, is_accumulating: bool = False) -> None:
+        """Collective among the learner's ranks. A buffer that has another shape on some rank is left out.
 
-    def _common(self) -> dict[str, Tensor]:
-        """Return the buffers that have the same shape on all ranks. Collective."""
+        Args:
+            is_accumulating: Whether this rank is about to run a pass inside `no_sync()`.
+        """
+        self._is_due = False
         buffers = shared_buffers(self.module, self._with_statistics)
         own_layout = {(name, buffer.shape, buffer.dtype) for name, buffer in buffers.items()}
-        common = set.intersection(*self._gradients.ranks.gather(own_layout, BROADCAST))
-        return {name: buffers[name].data for name, _, _ in sorted(common)}  # a graph may have saved the buffer
-
-    def _send(self, buffers: dict[str, Tensor]) -> None:
+        gathered = self._gradients.ranks.gather((own_layout, is_accumulating), BROADCAST)
+        layouts, are_accumulating = zip(*gathered, strict=True)
+        self._do_all_accumulate |= all(are_accumulating)
         by_dtype: dict[torch.dtype, list[Tensor]] = {}
-        for buffer in buffers.values():
-            by_dtype.setdefault(buffer.dtype, []).append(buffer)
+        for name, _, dtype in sorted(set.intersection(*layouts)):
+            by_dtype.setdefault(dtype, []).append(buffers[name].data)  # a graph may have saved the buffer
 
         group = self._gradients.group
         with group.in_sequence(self._gradients.wait) as finish:

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from enum import IntEnum
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 import torch
 from torch import Tensor, distributed, nn
@@ -23,6 +23,7 @@ from torch.utils.hooks import RemovableHandle
 from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.algorithms.learner.mean_gradients import average_gradients, gradient_kinds
 from horovod_dpsgd.algorithms.learner.overlap import OverlappedMean
+from horovod_dpsgd.algorithms.learner.status_rounds import StatusRounds
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.job.groups.nccl import duplicate_for
 from horovod_dpsgd.job.learners import CallError, Learners
@@ -81,6 +82,7 @@ class LearnerGradients:
     Attributes:
         group: The same ranks, for the gradients.
         process_group: The argument.
+        rounds: Exchanges the ranks' statuses.
         is_paused: Whether this rank is inside `paused`.
         last_pass: Identifies the last backward pass that has reached a parameter outside `paused`.
         passes_per_step: For each optimizer of a Horovod script, the backward pass from which on gradients are averaged.
@@ -97,6 +99,7 @@ class LearnerGradients:
             self.group = connect_gpus(ranks, device)
         else:
             self.group = duplicate_for(ranks.group, device, otherwise=on_host)
+        self.rounds = StatusRounds(ranks, on_host, self.wait, len(RankStatus._fields))
         self._has_joined = False
         self.is_paused = False
         self._spared: set[int] = set()  # ids of the parameters that `paused` leaves out
@@ -125,6 +128,7 @@ class LearnerGradients:
 
     def remove(self, optimizer: Optimizer) -> None:
         del self._models[optimizer]
+        self.rounds.note_close()
         self.passes_per_step.pop(optimizer, None)
         self._versions.pop(optimizer, None)
         del self._passes[optimizer]
@@ -344,6 +348,11 @@ class LearnerGradients:
         """Wait until no rank is in an earlier phase, and return whether none is in a later one. Collective."""
         return self.synchronize(phase).phase == phase
 
+    def are_all_in_unless_alone(self, phase: Phase) -> bool | None:
+        """Like `are_all_in`, before a pass that the other ranks may lack. Returns None if they do."""
+        status = self._sync_unless_alone(phase, set(), may_be_alone=True)
+        return None if status is None else status.phase == phase
+
     def note_read(self, optimizer: Optimizer) -> bool:
         """Note that the script has read its gradients, and return whether their mean was still being put off.
 
@@ -365,14 +374,25 @@ class LearnerGradients:
         """Return the optimizer whose step the ranks take, or None."""
         return None if status.optimizer < 0 else list(self._models)[int(status.optimizer)]
 
-    @timeline.section("waiting_for_partners")
     def _sync(
         self, phase: Phase, local: set[int], optimizer: Optimizer | None = None, update: bool = True
     ) -> RankStatus:
+        return cast(RankStatus, self._sync_unless_alone(phase, local, optimizer, update))
+
+    @timeline.section("waiting_for_partners")
+    def _sync_unless_alone(
+        self,
+        phase: Phase,
+        local: set[int],
+        optimizer: Optimizer | None = None,
+        update: bool = True,
+        may_be_alone: bool = False,
+    ) -> RankStatus | None:
         """Exchange statuses until the other ranks have caught up, and take part in any average that one of them needs.
 
         Args:
             local: The ids of the parameters whose gradients this rank wants averaged.
+            may_be_alone: See `StatusRounds.largest`. Only with it can the result be None.
         """
         index = list(self._models).index(optimizer) if optimizer else -1
         has_batch = not self._has_joined
@@ -393,9 +413,10 @@ class LearnerGradients:
         )
         awaited = Phase.STEP if phase is Phase.JOIN else phase
         while True:
-            numbers = torch.tensor(own, dtype=torch.float64, device="cpu")
-            self.wait(self._on_host.all_reduce(numbers, largest=True))
-            status = RankStatus(*numbers.tolist())
+            numbers = self.rounds.largest(own, may_be_alone)
+            if numbers is None:
+                return None
+            status = RankStatus(*numbers)
             earliest = -status.minus_phase
             if earliest == Phase.BACKWARD and status.is_stepping and not self.passes_per_step:
                 raise CallError(

@@ -70,6 +70,8 @@ class Replicated(Replica):
         self.may_load_unequal_weights = self._is_elastic
         self.gradients = gradients_of_learner(learners, members, parameters_of(optimizer)[0].device)
         self.gradients.add(optimizer, model)
+        if not self._is_elastic:
+            self.gradients.rounds.restart(self.gradients.ranks)
 
     # The weights
 

@@ -157,8 +157,6 @@ class Participant:
             Whether this learner has kept its weights. If not, its gradients belong to the old ones.
         """
         self.replica.refresh()
-        for buffers in self.usage.buffer_broadcasts:
-            buffers.before_step()
         self.replica.begin_step()
         has_changed = self.timing.observe()  # before the weights may be replaced
         keeps_weights = self.sync_parameters()

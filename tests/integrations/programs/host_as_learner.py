@@ -107,22 +107,64 @@ def ddp(options, folder, resumes, accumulates=True, **arguments):
     return final_state(model, optimizer, options)
 
 
-def check_a_pass_of_one_rank_inside_no_sync():
+def evaluate_the_mean(optimizer):
+    with optimizer.averaged():
+        pass
+
+
+def check_a_pass_of_one_rank_inside_no_sync(first, collective):
     """A collective call follows it, so a broadcast of buffers in that pass would wait forever."""
     model = DistributedDataParallel(Centered())
     optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, **OPTIONS)
     for step in range(3):
-        if step % 2 == RANK:
+        model.module.center.data.fill_(2 + 2 * RANK)
+        if (first + step) % 2 == RANK:
             with model.no_sync():
-                model(batches(step)[1]).backward()
-        distributed.barrier()
+                model(torch.zeros(1, 8)).backward()
+            assert model.module.center.unique() == 1 + RANK
+        collective(optimizer)
         optimizer.zero_grad()
-        model(batches(step)[0]).backward()
+        model(torch.zeros(1, 8)).backward()
+        assert len(set(dpsgd.init().gather(model.module.center.sum().item()))) == 1
         optimizer.step()
     check_learner_agrees(model)
     with pytest.raises(ValueError, match="which DistributedDataParallel averages"):
         dpsgd.DecentralizedOptimizer(adamw(model), model, own_parameters=model.module.layers[0].parameters())
     optimizer.close()
+
+
+def check_a_lone_pass_that_no_step_follows():
+    """The other rank has closed its optimizer, and never joins the round. The next optimizer must not inherit that."""
+    model = DistributedDataParallel(Centered())
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model, **OPTIONS)
+    if RANK == 1:
+        with model.no_sync():
+            model(batches(0)[0])
+    optimizer.close()
+    distributed.barrier()
+
+
+def check_a_write_before_the_first_step_that_accumulates(step_of_write, writers):
+    """Until then, nothing shows that the pass inside `no_sync()` will be that of all ranks."""
+    states = []
+    for options in ({}, OPTIONS):
+        torch.manual_seed(0)
+        model = DistributedDataParallel(Centered())
+        optimizer = adamw(model)
+        if options:
+            optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, **options)
+        for step in range(3):
+            if step == step_of_write and RANK in writers:
+                model.module.center.data.fill_(3)  # which PyTorch does not count as a write
+            if step >= step_of_write:
+                with model.no_sync():
+                    model(batches(step)[1]).backward()
+            model(batches(step)[0]).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+        states.append(copy.deepcopy(model.state_dict()))
+    optimizer.close()
+    torch.testing.assert_close(*states)
 
 
 def check_buffers_that_change_between_steps():
@@ -628,7 +670,11 @@ if (KIND, HOSTS) == ("horovod", 1):
     check_a_load_after_both_optimizers_are_created()
     check_an_overflow_in_a_short_step()
 if (KIND, HOSTS) == ("ddp", 1):
-    check_a_pass_of_one_rank_inside_no_sync()
+    check_a_pass_of_one_rank_inside_no_sync(0, lambda _optimizer: distributed.barrier())
+    check_a_pass_of_one_rank_inside_no_sync(1, evaluate_the_mean)
+    check_a_lone_pass_that_no_step_follows()
+    for step_of_write, writers in product([0, 2], [{0}, {0, 1}]):
+        check_a_write_before_the_first_step_that_accumulates(step_of_write, writers)
     check_buffers_that_change_between_steps()
 if (KIND, HOSTS) == ("accelerate", 1):
     check_an_expanded_buffer_and_a_probe_after_a_plain_backward()
