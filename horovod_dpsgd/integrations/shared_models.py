@@ -43,8 +43,8 @@ PREPARE = "prepare()"  # in stall messages
 BUCKET_OPTIONS = ("bucket_cap_mb", "gradient_as_bucket_view")  # of DistributedDataParallelKwargs
 PLUMBING = sys.stdlib_module_names | {"accelerate", "horovod_dpsgd"}  # whose lines may differ between hosts
 NOT_SHARED = (
-    "the ranks do not all prepare this %s in the same line and with the same shapes, so each keeps its own weights and "
-    "gradients until an optimizer of it is prepared"
+    "the ranks do not all prepare this %s in the same line, in time and with the same shapes, so each keeps its own "
+    "weights and gradients until an optimizer of it is prepared"
 )
 
 

@@ -8,8 +8,7 @@ lone if another rank has begun more collective calls when it joins the round. Un
 that cannot happen. The numbers only grow. So a rank that hears of a larger one knows how the round will end, and leaves
 it early. It gets the same result whenever it hears of that.
 
-The calls that count are those of the job, those of the default process group, and an optimizer's `close()`. Gloo counts
-`send` and `recv` too.
+The calls that count are those of the job, `common_calls`, and an optimizer's `close()`.
 """
 
 import logging
@@ -21,7 +20,7 @@ from torch import Tensor
 
 from horovod_dpsgd.job.groups import Done, Group, Mailbox
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.pytorch import process_groups
+from horovod_dpsgd.pytorch import common_calls
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +55,7 @@ class StatusRounds:
 
     def restart(self, ranks: Learners) -> None:
         """Count calls from here on, and forget earlier lone passes. Collective."""
+        common_calls.start()
         own = (self._calls(), self._left is not None)
         calls, have_left = zip(*ranks.gather(own), strict=True)
         if any(have_left) and self._left is None:
@@ -127,7 +127,7 @@ class StatusRounds:
         return is_done
 
     def _calls(self) -> float:
-        return self._job.collectives + process_groups.collectives_of_all_ranks() + self._closes
+        return self._job.collectives + common_calls.so_far() + self._closes
 
     def _has_another_closed(self) -> bool:
         """Return whether another rank has closed more optimizers than this one."""
