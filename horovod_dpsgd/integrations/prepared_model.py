@@ -38,8 +38,8 @@ class Use:
     """What a script does with the prepared models of an accelerator.
 
     Attributes:
-        is_trained: Whether it has called one with gradients, called `accelerator.backward`, or prepared an optimizer.
-            Until then, passes through the models inside them are each rank's own, as under DDP.
+        is_trained: Whether it has called one in training mode, called `accelerator.backward`, or prepared an optimizer.
+            Until then, backward passes are each rank's own, as those through the model inside DDP are.
     """
 
     is_trained: bool = False
@@ -51,7 +51,7 @@ class Parts(NamedTuple):
     Attributes:
         placed: The model, which accelerate may have compiled.
         module: The same, as the script has made it.
-        use: Where a call with gradients is noted.
+        use: Where a call in training mode is noted.
         no_sync, register_comm_hook: DDP's methods.
     """
 
@@ -112,7 +112,7 @@ class PreparedModel:
 
     @property
     def __class__(self) -> Any:
-        return _stands_for(type(self))
+        return type(self)  # torch.compile insists on that
 
     @__class__.setter
     def __class__(self, kind: Any) -> None:
@@ -133,9 +133,15 @@ class PreparedModel:
             raise
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if torch.is_grad_enabled():
+        if torch.is_grad_enabled() and self._dpsgd_parts.module.training:
             self._dpsgd_parts.use.is_trained = True
         return super().__call__(*args, **kwargs)  # type: ignore[misc]
+
+    def apply(self, *args: Any, **kwargs: Any) -> Any:
+        """The function gets the model itself, since it may ask for the exact type."""
+        placed = self._dpsgd_parts.placed
+        result = type(placed).apply(placed, *args, **kwargs)
+        return self if result is placed else result
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
         """Load a state of the model, or one that DDP has saved."""
@@ -164,28 +170,10 @@ class PreparedModel:
         return hash(self._dpsgd_parts.placed)
 
 
-class _LikeBase(type):
-    """Lets a prepared model's class equal the model's, for a search such as `type(layer) == nn.Linear`."""
-
-    def __eq__(cls, other: object) -> bool:
-        return other is cls or other is _stands_for(cls)
-
-    def __hash__(cls) -> int:
-        return type.__hash__(_stands_for(cls))
-
-    def __instancecheck__(cls, instance: object) -> bool:
-        return type.__instancecheck__(_stands_for(cls), instance)
-
-
-def _stands_for(kind: type) -> type:
-    return kind.__bases__[-1] if kind.__bases__[0] is PreparedModel else kind
-
-
 @functools.cache
 def _derived(kind: type) -> type:
     attributes = {"__slots__": ("_dpsgd_parts",), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    metaclass = type("LikeBase", (_LikeBase, type(kind)), {})
-    return metaclass(kind.__name__, (PreparedModel, kind), attributes)
+    return type(kind.__name__, (PreparedModel, kind), attributes)
 
 
 def wrap(parts: Parts) -> nn.Module:

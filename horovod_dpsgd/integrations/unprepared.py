@@ -2,7 +2,7 @@
 
 It is refused if the script uses no prepared optimizer at all. Beside one, a plain optimizer gets only a warning,
 because it may train a head that each rank keeps. So does one that comes before a prepared one, as in a search for the
-learning rate, and one whose passes have all bypassed the wrapper, as in an adaptation to test data. So does a change by
+learning rate, and one in a script that does not train (`Use`), as in an adaptation to test data. So does a change by
 hand, which may be the loading of a checkpoint.
 """
 

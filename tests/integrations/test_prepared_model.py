@@ -7,7 +7,6 @@ from collections import OrderedDict
 import pytest
 import torch
 from torch import nn
-from torch.nn.utils import parametrizations, parametrize
 
 from horovod_dpsgd.integrations.prepared_model import Parts, Use, wrap
 
@@ -44,27 +43,27 @@ def test_a_script_may_patch_the_methods_for_its_state():
     assert model.load_state_dict(model.state_dict()).missing_keys == ["weight"]
 
 
-def test_a_search_by_type_finds_the_model():
+def test_an_initialization_by_exact_type_reaches_the_model():
     model = prepared()
-    assert type(model) in {nn.Linear}
-    assert (type(model) != nn.Linear) is False  # noqa: E721
-    assert model.__class__ is nn.Linear
-    assert isinstance(nn.Linear(4, 4), type(model))
-    assert not isinstance(nn.Tanh(), type(model))
+    kinds = []
+    assert model.apply(lambda layer: kinds.append(type(layer))) is model
+    assert kinds == [nn.Linear]
 
 
-def test_parametrizations_come_and_go():
-    model = prepared()
-    expected = model(ROWS)
-    parametrizations.weight_norm(model)
-    torch.testing.assert_close(model.module(ROWS), expected)
-    parametrize.remove_parametrizations(model, "weight")
-    torch.testing.assert_close(model(ROWS), expected)
-    assert type(model.module) is nn.Linear
+class Scaled(nn.Linear):
+    factor = 2
+
+    def forward(self, rows):
+        return self.__class__.factor * super().forward(rows)
+
+
+def test_a_model_that_uses_its_class_compiles():
+    model = prepared(Scaled(4, 4))
+    assert torch.equal(torch.compile(model, backend="eager", fullgraph=True)(ROWS), model.module(ROWS))
 
 
 @pytest.mark.parametrize("is_compiled", [False, True])
-def test_only_a_call_of_the_wrapper_with_gradients_is_training(is_compiled):
+def test_only_a_call_of_the_wrapper_with_gradients_in_training_mode_is_training(is_compiled):
     use = Use()
     model = prepared(nn.Sequential(nn.Linear(4, 4)), use)
     if is_compiled:
@@ -72,6 +71,7 @@ def test_only_a_call_of_the_wrapper_with_gradients_is_training(is_compiled):
     model.module(ROWS)
     with torch.no_grad():
         model(ROWS)
+    model.eval()(ROWS)
     assert not use.is_trained
-    model(ROWS)
+    model.train()(ROWS)
     assert use.is_trained
