@@ -207,7 +207,7 @@ def _is_past(other: Record, own: Record, is_of_learner: bool, was_missed: bool) 
 def _awaits_mean(other: Record, own: Record, was_missed: bool) -> bool:
     """Return whether the `other` record is from an `averaged()` that waits for this process, at this place."""
     before = other._replace(collectives=own.collectives)  # without the collective call in which it waits
-    return other.means > own.means and not _is_past(before, own, False, was_missed)
+    return other.mean_at == own.collectives and not _is_past(before, own, False, was_missed)
 
 
 def _answer_without_optimizers(job: Learners) -> None:

@@ -40,7 +40,11 @@ class Mean:
         if self._contexts is None:
             stack = ExitStack()
             block = self._averaged()
-            stack.enter_context(hook_changes.kept(block, self.optimizers) if keep_changes else block)
+            if keep_changes and self.optimizers:
+                with self.optimizers[0].algorithm.learners.inside("the framework's averaged()"):
+                    stack.enter_context(hook_changes.kept(block, self.optimizers))
+            else:
+                stack.enter_context(block)
             self._contexts = stack
             self._keeps_changes = keep_changes
 

@@ -71,7 +71,7 @@ class Record(NamedTuple):
 
     Attributes:
         call_in_subgroup: Like `call`, if it waits among only some of the job's ranks.
-        means: How often it has entered `averaged()`.
+        mean_at: Its `collectives` when its script last called `averaged()`, or -1.
     """
 
     script: Script
@@ -79,7 +79,7 @@ class Record(NamedTuple):
     collectives: int
     steps: int
     call_in_subgroup: str = ""
-    means: int = 0
+    mean_at: int = -1
 
 
 class Whereabouts:
@@ -91,7 +91,6 @@ class Whereabouts:
 
     Attributes:
         collectives, steps: The collective calls, and the steps of a script's optimizers, that this rank has begun.
-        means: How often it has entered `averaged()`.
         of_job: The whereabouts of all processes, where these ranks are only some of them.
         job_ranks: The number that each of these ranks has in the whole job, by which messages name it.
         inspect_script: Returns what is known about the script. Any thread may call it.
@@ -102,7 +101,8 @@ class Whereabouts:
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
         self.rank = rank
-        self.collectives = self.steps = self.means = 0
+        self.collectives = self.steps = 0
+        self._mean_at = -1
         self.of_job = self
         self.job_ranks: Sequence[int] = range(len(hosts))
         self.inspect_script: Callable[[], Script] = Script
@@ -127,6 +127,14 @@ class Whereabouts:
         """In `with inside(call):` this rank counts as being in `call`, unless it is in another one already."""
         self._calls.append(call)
         return self  # a generator's context manager would take several times as long, in every step
+
+    def note_mean(self) -> None:
+        """Call it inside `averaged()`, so that a rank that is about to save the mean takes part.
+
+        Within another call it has no effect: a framework's evaluation may follow a save that one rank makes alone.
+        """
+        if len(self._calls) == 1:
+            self._mean_at = self.collectives
 
     def __enter__(self) -> None:
         pass
@@ -350,8 +358,8 @@ class Whereabouts:
         script = self.of_job.inspect_script()  # first: the script may be running, and must not seem to lack a step
         script = script._replace(skip=self.of_job.noted_skip or script.skip)
         in_subgroup = self._waiting_subgroup._waits_in
-        # `means` last, or a collective call of `averaged()` might seem to be another one
-        return Record(script, self._waits_in, self.collectives, self.steps, in_subgroup, self.means)
+        # `_mean_at` last, or a collective call of `averaged()` might seem to be another one
+        return Record(script, self._waits_in, self.collectives, self.steps, in_subgroup, self._mean_at)
 
     def _tell_record(self) -> None:
         with self._lock:

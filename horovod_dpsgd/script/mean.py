@@ -33,7 +33,7 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
     with ExitStack() as until_done:
         until_done.callback(participant.replica.refresh)
         with learners.inside("averaged()"):
-            learners.whereabouts.means += 1  # a rank that is about to save the mean then takes part
+            learners.whereabouts.note_mean()
             if not participant.is_closed:
                 participant.sync_initial_state()
                 algorithm.settle()

@@ -270,6 +270,10 @@ def check_ranks_come_to_the_mean_by_different_calls(options, folder):
         assert torch.equal(save_model(), script.model[0].weight)
     accelerator.wait_for_everyone()
     assert distinct([averaged()]) == 1
+    if accelerator.is_main_process:  # as in a callback of Trainer, before its evaluation
+        assert torch.equal(save_model(), script.model[0].weight)
+    with accelerator.mean.on(keep_changes=True):
+        assert distinct([script.model[0].weight]) == 1
     accelerator.free_memory()
 
 
