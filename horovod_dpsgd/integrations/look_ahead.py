@@ -12,7 +12,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-PREPARES_OPTIMIZER = re.compile(r"\.prepare(_optimizer\(|\(.*(opt|adam|sgd|\*))", re.IGNORECASE)
+PREPARES_OPTIMIZER = re.compile(r"\.prepare(_optimizer\(|\(.*(opt(?!\.)|adam|sgd|\*))", re.IGNORECASE)
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 INSTALLED = {"site-packages", "dist-packages"}
 LIBRARIES = sys.stdlib_module_names | {"torch", "horovod_dpsgd"}  # whose names would lead anywhere
@@ -82,9 +82,14 @@ def _calls_after(tree: ast.Module, line: int, running: set[str]) -> list[ast.Cal
     loops = [node for node in ast.walk(scope) if isinstance(node, ast.For | ast.While) and _spans(node, line)]
     calls = list(_calls_in(scope))
     below = [call for call in calls if call.lineno > line]
-    repeated = [call for loop in loops for call in _calls_in(loop)]
+    repeated = [call for loop in loops for call in _calls_in(loop) if not _may_set_mode(call)]
     outer = [call for call in calls if any(_spans(each, line) for each in _calls_in(call))]  # as in fit(search())
     return below + repeated + [call for call in outer if _name(call) not in running]
+
+
+def _may_set_mode(call: ast.Call) -> bool:
+    """`model.train()` does not run a script's function `train` again."""
+    return ast.unparse(call).endswith(".train()")
 
 
 def _name(call: ast.Call) -> str:

@@ -48,6 +48,14 @@ def in_a_loop():
             engine.fit()
         engine.search()
 
+def train():
+    if False:
+        engine.fit()
+    for fold in range(2):
+        if fold:
+            accelerator.prepare(Net(opt.width)).train()
+        engine.search()
+
 def only_a_loader():
     engine.search()
     engine.evaluate()
@@ -70,6 +78,7 @@ WILL_PREPARE = {
     "in_a_constructor": True,
     "with_the_result": True,
     "in_a_loop": True,
+    "train": False,
     "only_a_loader": False,
     "only_before": False,
 }
