@@ -11,7 +11,7 @@ from benchmarks.asr.loading.corpora import COLUMNS
 from benchmarks.asr.loading.layouts import AUDIO, OTHER_AUDIO, TIMES, excerpt_of, kaldi_sounds
 from benchmarks.common import inputs
 from benchmarks.common.loading.ignored_files import is_ignored
-from benchmarks.common.loading.listing import walk
+from benchmarks.common.loading.listing import TABLES, walk
 from benchmarks.common.loading.tables import as_text
 from benchmarks.common.trained_model import Request
 from horovod_dpsgd.errors import DataError
@@ -73,7 +73,7 @@ def _say_how_to_use(folder: Path) -> None:
 
 
 def _utterances(folder: Path, given: set[Path], request: Request) -> Iterator[Requested]:
-    """Yield the utterances of a data folder, unless its recordings are among the `given` files, or in such a folder."""
+    """Yield the utterances of a data folder, unless the `given` paths lead to its recordings, or to others in it."""
     try:
         sounds = kaldi_sounds(folder)
     except DataError as problem:
@@ -81,7 +81,8 @@ def _utterances(folder: Path, given: set[Path], request: Request) -> Iterator[Re
         return
     files = {file.resolve() for file, _ in sounds.values() if file and os.path.isfile(file)}
     is_listed = any(not given.isdisjoint((file, *file.parents)) for file in files)
-    is_beside = any(_is_recording(path.name) and path.parent == folder.resolve() for path in given)
+    beside = [path.name for path in given if path.parent == folder.resolve()]
+    is_beside = any(_is_recording(name) or name.lower().endswith(TABLES) for name in beside)
     if is_listed or is_beside:
         _say_how_to_use(folder)
         return

@@ -43,6 +43,12 @@ def test_recordings_beside_their_tables_are_read_once_and_whole(data, recording,
     assert found(*paths) == ([(f"{data}/{recording}", recording, 0, None, None)], [])
 
 
+def test_a_manifest_beside_the_tables_replaces_them(data):
+    write(data / "list.csv", "file\nnear.wav\n")
+    samples, _ = found(data / "list.csv", data / "wav.scp")
+    assert [file for _, file, *_ in samples] == ["near.wav"]
+
+
 def test_the_tables_in_a_folder_count_only_if_it_has_no_recordings(data, capsys):
     write(data / "segments", "u1 one 0 2\nu2 two 1 2\n")
     whole = [("data/eval/near.wav", "near.wav", 0, None, None), ("data/new.wav", "new.wav", 0, None, None)]
