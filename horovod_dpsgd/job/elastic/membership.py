@@ -192,8 +192,9 @@ class Membership:
 
     def configs_of_job(self) -> list[str]:
         """Return the configurations of the learners that train, or else of those that the job will begin with."""
+        is_back = self.lifecycle.earlier_size() > 0  # the others may never come, which `wait_for_job` finds out
         with self.network.changed:
-            self._wait_while(lambda: None if self.network.training() else self._why_configs_are_missing())
+            self._wait_while(lambda: None if is_back or self.network.training() else self._why_configs_are_missing())
             statuses = [peer.status for peer in self.network.training().values()] or self._placed()
             return [status.config for status in statuses if status.config]
 

@@ -19,6 +19,10 @@ ADOPTED = (*MEETING_KEYS, "chat_version")  # a host without the run's recipe can
 # Between the hosts' command lines. For any other key, joining fails
 MAY_DIFFER = FREE | {*ADOPTED, "device", "amp", "compile", "init_from"}
 SETTLED_LATER = {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # so a learner that trains has other values
+BEGUN_WITHOUT_RUN = (
+    "the job has begun without this host's run, whose chat masks may not fit it. To continue that run, start this host "
+    "first, or pass --set chat_version=%d on all hosts"
+)
 
 
 def share(leader: Leader, recipe: Recipe | None) -> str:
@@ -43,6 +47,8 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     if changes and leader.ranks.is_leader:
         described = ", ".join(f"{key} {value} instead of {own[key]}" for key, value in changes.items())
         log.warning("learner %d uses the job's %s. To change a job, stop it and resume it", leader.place, described)
+        if job["chat_version"] > own["chat_version"]:
+            log.warning(BEGUN_WITHOUT_RUN, own["chat_version"])
     recipe = recipe.model_copy(update=changes)
     share(leader, recipe)
     return recipe

@@ -182,6 +182,9 @@ def test_a_replacement_does_not_begin_a_job_again_that_may_have_ended(
         if is_back:
             networks.add().announce(place=1, stage=Stage.READY)
             until(lambda: any(peer.status.place == 1 for peer in networks[0].peers.values()))
+        if not begins:
+            monkeypatch.setattr(replacement, "_why_configs_are_missing", lambda: pytest.fail("it would wait forever"))
+            assert replacement.configs_of_job() == []
         with nullcontext() if begins else pytest.raises(SystemExit, match="3"):
             assert not replacement.wait_for_job(step)
     assert (f"begins it again at step {step}" if begins else "it may have ended") in caplog.text
