@@ -12,7 +12,8 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-PREPARES_OPTIMIZER = re.compile(r"\.prepare(_optimizer\(|\(.*(opt(?!\.)|adam|sgd|\*))", re.IGNORECASE)
+OPTIMIZER = r"opt(?!\.\w+\b(?!\())|adam|sgd|\*"  # `opt.SGD(...)` is one, but the option `opt.width` is not
+PREPARES_OPTIMIZER = re.compile(rf"\.prepare(_optimizer\(|\(.*({OPTIMIZER}))", re.IGNORECASE)
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
 INSTALLED = {"site-packages", "dist-packages"}
 LIBRARIES = sys.stdlib_module_names | {"torch", "horovod_dpsgd"}  # whose names would lead anywhere
@@ -82,7 +83,7 @@ def _calls_after(tree: ast.Module, line: int, running: set[str]) -> list[ast.Cal
     loops = [node for node in ast.walk(scope) if isinstance(node, ast.For | ast.While) and _spans(node, line)]
     calls = list(_calls_in(scope))
     below = [call for call in calls if call.lineno > line]
-    repeated = [call for loop in loops for call in _calls_in(loop) if not _may_set_mode(call)]
+    repeated = [call for loop in loops for call in _calls_in(loop) if not ("train" in running and _may_set_mode(call))]
     outer = [call for call in calls if any(_spans(each, line) for each in _calls_in(call))]  # as in fit(search())
     return below + repeated + [call for call in outer if _name(call) not in running]
 

@@ -11,6 +11,7 @@ parameters begin with "module.", and here they do not.
 import copy
 import dis
 import functools
+import inspect
 import operator
 import sys
 from collections.abc import Callable, Mapping
@@ -140,7 +141,10 @@ class PreparedModel:
     def apply(self, *args: Any, **kwargs: Any) -> Any:
         """The function gets the model itself, since it may ask for the exact type."""
         placed = self._dpsgd_parts.placed
-        result = type(placed).apply(placed, *args, **kwargs)
+        kind = type(placed)
+        result = inspect.getattr_static(kind, "apply").__get__(placed, kind)(*args, **kwargs)
+        if type(self).__bases__ == (PreparedModel, kind) and type(placed) is not kind:  # as after a parametrization
+            self.__class__ = type(placed)
         return self if result is placed else result
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:

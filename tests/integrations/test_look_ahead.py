@@ -56,6 +56,16 @@ def train():
             accelerator.prepare(Net(opt.width)).train()
         engine.search()
 
+class Solver:
+    def train(self):
+        accelerator.prepare(opt.RMSprop())
+
+def by_a_method():
+    for is_final in False, True:
+        if is_final:
+            Solver().train()
+        engine.search()
+
 def only_a_loader():
     engine.search()
     engine.evaluate()
@@ -78,6 +88,7 @@ WILL_PREPARE = {
     "in_a_constructor": True,
     "with_the_result": True,
     "in_a_loop": True,
+    "by_a_method": True,
     "train": False,
     "only_a_loader": False,
     "only_before": False,

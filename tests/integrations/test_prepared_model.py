@@ -50,6 +50,13 @@ def test_an_initialization_by_exact_type_reaches_the_model():
     assert kinds == [nn.Linear]
 
 
+def test_the_wrapper_follows_a_class_that_apply_has_changed():
+    model = prepared()
+    expected = model(ROWS)
+    model.apply(nn.utils.parametrizations.weight_norm)
+    torch.testing.assert_close(model(ROWS), expected)
+
+
 class Scaled(nn.Linear):
     factor = 2
 
