@@ -30,7 +30,7 @@ QUICK = simulation algorithms gossip job script pytorch training diagnostics sys
 LIBRARY = script job gossip algorithms pytorch elastic platforms/test_ddp.py platforms/test_torchrun.py \
     test_parameters.py test_topology.py project/test_library.py headroom/test_trial.py
 # Those of them that depend most on PyTorch's internals
-INTERNALS = pytorch script platforms/test_ddp.py
+INTERNALS = pytorch script platforms/test_ddp.py integrations/test_prepared_model.py
 TORCH_TESTS = LIBRARY
 LIBRARY_TESTS = $(addprefix tests/,$($(TORCH_TESTS)))
 

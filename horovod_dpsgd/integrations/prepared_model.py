@@ -24,6 +24,7 @@ from torch import nn
 from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 
 PREFIX = "module."  # of the keys in DDP's state dict
+TRACES_SLOTS = torch.__version__ >= "2.6"  # in PyTorch 2.4, torch.compile cannot read `_dpsgd_parts`
 
 
 def _refuse_join(*_args: Any, **_kwargs: Any) -> NoReturn:
@@ -107,10 +108,6 @@ class PreparedModel:
     def __init_subclass__(cls) -> None:
         """Hide the subclass from the model's class, which may keep a register of them."""
 
-    def __new__(cls, *args: Any, **kwargs: Any) -> Any:
-        """`type(model)(...)` makes an ordinary model."""
-        return cls.__bases__[-1](*args, **kwargs)
-
     @property
     def __class__(self) -> Any:
         return type(self)  # torch.compile insists on that
@@ -134,7 +131,8 @@ class PreparedModel:
             raise
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if torch.is_grad_enabled() and self._dpsgd_parts.module.training:
+        can_note = TRACES_SLOTS or not torch.compiler.is_compiling()
+        if can_note and torch.is_grad_enabled() and self._dpsgd_parts.module.training:
             self._dpsgd_parts.use.is_trained = True
         return super().__call__(*args, **kwargs)  # type: ignore[misc]
 
@@ -174,10 +172,18 @@ class PreparedModel:
         return hash(self._dpsgd_parts.placed)
 
 
+class _MakesOrdinary(type):
+    """`type(model)(...)` makes an ordinary model. `__new__` must not: old PyTorch calls it without arguments."""
+
+    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
+        return cls.__bases__[-1](*args, **kwargs)
+
+
 @functools.cache
 def _derived(kind: type) -> type:
     attributes = {"__slots__": ("_dpsgd_parts",), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    return type(kind.__name__, (PreparedModel, kind), attributes)
+    metaclass = type("MakesOrdinary", (_MakesOrdinary, type(kind)), {})
+    return metaclass(kind.__name__, (PreparedModel, kind), attributes)
 
 
 def wrap(parts: Parts) -> nn.Module:

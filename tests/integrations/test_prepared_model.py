@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import nn
 
-from horovod_dpsgd.integrations.prepared_model import Parts, Use, wrap
+from horovod_dpsgd.integrations.prepared_model import TRACES_SLOTS, Parts, Use, wrap
 
 ROWS = torch.ones(2, 4)
 
@@ -81,4 +81,4 @@ def test_only_a_call_of_the_wrapper_with_gradients_in_training_mode_is_training(
     model.eval()(ROWS)
     assert not use.is_trained
     model.train()(ROWS)
-    assert use.is_trained
+    assert use.is_trained == (TRACES_SLOTS or not is_compiled)
