@@ -23,6 +23,8 @@ import torch
 from torch import nn
 from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 
+from horovod_dpsgd.integrations import stand_in
+
 PREFIX = "module."  # of the keys in DDP's state dict
 TRACES_SLOTS = torch.__version__ >= "2.6"  # in PyTorch 2.4, torch.compile cannot read `_dpsgd_parts`
 
@@ -74,8 +76,8 @@ OF_DDP = {
 }
 
 
-def _is_written_out() -> bool:
-    """Return whether the attribute that `__getattr__` looks for stands after a dot, rather than in `hasattr`."""
+def _is_dotted_access() -> bool:
+    """Return whether `__getattr__` was called for `model.name`, rather than by `hasattr` or `getattr`."""
     if torch.compiler.is_compiling():  # which has no frames
         return True
     frame = sys._getframe(1)
@@ -114,25 +116,24 @@ class PreparedModel:
 
     @__class__.setter
     def __class__(self, kind: Any) -> None:
-        """Change the class of the model too, unless the new one is derived from this object's."""
-        if not issubclass(kind, PreparedModel):
-            self._dpsgd_parts.placed.__class__ = kind
-            kind = _derived(kind)
-        vars(object)["__class__"].__set__(self, kind)
+        """Change the class of the model too."""
+        kind = stand_in.original(kind)
+        self._dpsgd_parts.placed.__class__ = kind
+        vars(object)["__class__"].__set__(self, _derived(kind))
 
     def __getattr__(self, name: str) -> Any:
         try:
             return super().__getattr__(name)  # type: ignore[misc]
         except AttributeError:
-            if name in ("no_sync", "register_comm_hook") or (name == "module" and _is_written_out()):
+            if name in ("no_sync", "register_comm_hook") or (name == "module" and _is_dotted_access()):
                 return getattr(self._dpsgd_parts, name)
             if name in OF_DDP:
                 return OF_DDP[name]
             raise
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        can_note = TRACES_SLOTS or not torch.compiler.is_compiling()
-        if can_note and torch.is_grad_enabled() and self._dpsgd_parts.module.training:
+        can_read_parts = TRACES_SLOTS or not torch.compiler.is_compiling()
+        if can_read_parts and torch.is_grad_enabled() and self._dpsgd_parts.module.training:
             self._dpsgd_parts.use.is_trained = True
         return super().__call__(*args, **kwargs)  # type: ignore[misc]
 
@@ -141,7 +142,7 @@ class PreparedModel:
         placed = self._dpsgd_parts.placed
         kind = type(placed)
         result = inspect.getattr_static(kind, "apply").__get__(placed, kind)(*args, **kwargs)
-        if type(self).__bases__ == (PreparedModel, kind) and type(placed) is not kind:  # as after a parametrization
+        if type(placed) is not kind:  # as after a parametrization
             self.__class__ = type(placed)
         return self if result is placed else result
 
@@ -172,18 +173,9 @@ class PreparedModel:
         return hash(self._dpsgd_parts.placed)
 
 
-class _MakesOrdinary(type):
-    """`type(model)(...)` makes an ordinary model. `__new__` must not: old PyTorch calls it without arguments."""
-
-    def __call__(cls, *args: Any, **kwargs: Any) -> Any:
-        return cls.__bases__[-1](*args, **kwargs)
-
-
 @functools.cache
 def _derived(kind: type) -> type:
-    attributes = {"__slots__": ("_dpsgd_parts",), "__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    metaclass = type("MakesOrdinary", (_MakesOrdinary, type(kind)), {})
-    return metaclass(kind.__name__, (PreparedModel, kind), attributes)
+    return stand_in.derive(PreparedModel, kind, slots=("_dpsgd_parts",))
 
 
 def wrap(parts: Parts) -> nn.Module:

@@ -1,8 +1,10 @@
 """A prepared model suits the scripts that were written for the model itself, and those for DDP."""
 
+import abc
 import copy
 import functools
 from collections import OrderedDict
+from unittest import mock
 
 import pytest
 import torch
@@ -82,3 +84,49 @@ def test_only_a_call_of_the_wrapper_with_gradients_in_training_mode_is_training(
     assert not use.is_trained
     model.train()(ROWS)
     assert use.is_trained == (TRACES_SLOTS or not is_compiled)
+
+
+def test_the_class_of_the_wrapper_makes_ordinary_models():
+    model = prepared()
+    assert type(type(model)(2, 2)) is nn.Linear
+    assert isinstance(nn.Linear(2, 2), type(model))
+    clone = model.__new__(type(model))
+    clone.__dict__.update(model.__dict__)
+    assert type(clone) is nn.Linear
+    assert torch.equal(clone(ROWS), model(ROWS))
+
+
+@pytest.mark.parametrize("metaclass", [type, abc.ABCMeta])
+def test_a_script_may_derive_a_class_from_that_of_the_wrapper(metaclass):
+    model = prepared()
+    expected = -model(ROWS)
+
+    class Mixin(metaclass=metaclass):
+        sign = -1
+
+    class Negated(Mixin, type(model)):
+        def forward(self, rows):
+            return self.sign * super().forward(rows)
+
+    assert type(Negated(2, 2)) is Negated
+    model.__class__ = Negated
+    assert torch.equal(model(ROWS), expected)
+    assert torch.equal(model.module(ROWS), expected)
+
+
+def test_a_parametrization_of_the_wrapper_reaches_the_model_and_can_be_removed():
+    model = prepared()
+    expected = model(ROWS)
+    nn.utils.parametrizations.weight_norm(model)
+    torch.testing.assert_close(model.module(ROWS), expected)
+    nn.utils.parametrize.remove_parametrizations(model, "weight")
+    assert type(model.module) is nn.Linear
+    torch.testing.assert_close(model(ROWS), expected)
+
+
+def test_a_method_that_is_patched_for_a_while_is_restored():
+    model = prepared(Scaled(4, 4))
+    expected = model(ROWS)
+    with mock.patch.object(type(model), "forward", return_value=None):
+        assert model(ROWS) is None
+    assert torch.equal(model(ROWS), expected)
