@@ -2,6 +2,7 @@
 
 import logging
 import zlib
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -34,15 +35,10 @@ def share(leader: Leader, recipe: Recipe | None) -> str:
 def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     """Return the recipe with the `ADOPTED` keys of the learners that came earlier, and share it. Collective."""
     own = _keys(recipe.text())
-    offered = map(_keys, leader.call(_wait_for_offers))
-    free = MAY_DIFFER | SETTLED_LATER
-    job = next((keys for keys in offered if shaping(keys, free) == shaping(own, free)), own)
+    job = next(_alike(own, leader.call(_wait_for_offers)), own)
     job = job | {"chat_version": min(job["chat_version"], own["chat_version"])}  # others must still see an old one
-    if "chat" in recipe.task:  # the host that has a run of an earlier release may come last
-        share(leader, recipe.model_copy(update={key: job[key] for key in ADOPTED}))
-        offered = map(_keys, leader.call(lambda membership: membership.configs_of_job()))
-        versions = [keys["chat_version"] for keys in offered if shaping(keys, free) == shaping(own, free)]
-        job["chat_version"] = min(versions, default=job["chat_version"])
+    if "chat" in recipe.task:
+        job["chat_version"] = _oldest_chat_version(leader, recipe, job)
     changes = {key: job[key] for key in ADOPTED if job[key] != own[key]}
     if changes and leader.ranks.is_leader:
         described = ", ".join(f"{key} {value} instead of {own[key]}" for key, value in changes.items())
@@ -69,6 +65,20 @@ def are_of_one_job(offered: str, own: str) -> bool:
     """Return whether a recipe that another learner has shared is this one's, and from the same release."""
     free = (MAY_DIFFER | SETTLED_LATER) - {"format"}
     return bool(offered) and shaping(_keys(offered), free) == shaping(_keys(own), free)
+
+
+def _oldest_chat_version(leader: Leader, recipe: Recipe, job: dict[str, Any]) -> int:
+    """Ask all hosts that the job begins with, since the one that has a run of an earlier release may come last."""
+    share(leader, recipe.model_copy(update={key: job[key] for key in ADOPTED}))
+    offers = leader.call(lambda membership: membership.configs_of_job())
+    versions: list[int] = [keys["chat_version"] for keys in _alike(_keys(recipe.text()), offers)]
+    return min(versions or [job["chat_version"]])
+
+
+def _alike(own: dict[str, Any], offers: list[str]) -> Iterator[dict[str, Any]]:
+    """Yield the keys of those offered recipes with which this learner can form a job."""
+    free = MAY_DIFFER | SETTLED_LATER
+    return (keys for keys in map(_keys, offers) if shaping(keys, free) == shaping(own, free))
 
 
 def _wait_for_offers(membership: Membership) -> list[str]:
