@@ -5,32 +5,30 @@ import functools
 import linecache
 import re
 import sys
-import traceback
 from collections import defaultdict
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Iterable, Iterator
 from types import CodeType, ModuleType
-from typing import Any
 
-OPTIMIZER = r"opt(?!\.\w+\b(?!\())|adam|sgd|\*"  # `opt.SGD(...)` is one, but the option `opt.width` is not
-PREPARES_OPTIMIZER = re.compile(rf"\.prepare(_optimizer\(|\(.*({OPTIMIZER}))", re.IGNORECASE)
+from horovod_dpsgd.system import own_code
+
+OPTIMIZER_ARGUMENT = r"opt(?!\.\w+\b(?!\())|adam|sgd|\*"  # `opt.SGD(...)` is one, but the option `opt.width` is not
+PREPARES_OPTIMIZER = re.compile(rf"\.prepare(_optimizer\(|\(.*({OPTIMIZER_ARGUMENT}))", re.IGNORECASE)
 FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
-INSTALLED = {"site-packages", "dist-packages"}
-LIBRARIES = sys.stdlib_module_names | {"torch", "horovod_dpsgd"}  # whose names would lead anywhere
+LIBRARIES = {"torch", "horovod_dpsgd"}  # whose names would lead anywhere
 
 
 def will_prepare_optimizer() -> bool:
     """Return whether a running function may still do that, or call one that does. It is a guess, by names."""
-    stack = traceback.walk_stack(sys._getframe())
-    return _prepares_after(tuple((frame.f_code, line) for frame, line in stack if _is_of_script(frame.f_globals)))
+    return _prepares_after(tuple(own_code.running_lines(LIBRARIES)))
 
 
 @functools.cache
 def _prepares_after(stack: tuple[tuple[CodeType, int], ...]) -> bool:
     running = {code.co_name for code, _ in stack}
-    calls = [call for code, line in stack for call in _calls_after(_parse(code.co_filename), line, running)]
     files = {code.co_filename for code, _ in stack} | _files_of_script()
-    unvisited = _functions_by_name(files)
+    trees = {file: _parse(file) for file in files}
+    calls = [call for code, line in stack for call in _calls_after(trees[code.co_filename], line, running)]
+    unvisited = _functions_by_name(trees.values())
     while calls:
         call = calls.pop()
         if PREPARES_OPTIMIZER.search(ast.unparse(call)):
@@ -44,19 +42,15 @@ def _files_of_script() -> set[str]:
     """Return the files of the imported modules that are not installed."""
     # Not getattr, which would make a lazy module import more
     modules = [vars(module) for module in list(sys.modules.values()) if isinstance(module, ModuleType)]
-    files = {module.get("__file__") or "" for module in modules if _is_of_script(module)}
-    return {file for file in files if file.endswith(".py") and INSTALLED.isdisjoint(Path(file).parts)}
+    files = {module.get("__file__") or "" for module in modules if not own_code.is_of_library(module, LIBRARIES)}
+    return {file for file in files if file.endswith(".py") and not own_code.is_installed(file)}
 
 
-def _is_of_script(module: dict[str, Any]) -> bool:
-    return module.get("__name__", "").partition(".")[0] not in LIBRARIES
-
-
-def _functions_by_name(files: set[str]) -> dict[str, list[ast.AST]]:
+def _functions_by_name(trees: Iterable[ast.Module]) -> dict[str, list[ast.AST]]:
     """Return the functions that a call of each name may run. A class's name runs its `__init__`."""
     functions = defaultdict[str, list[ast.AST]](list)
-    for file in files:
-        for node in ast.walk(_parse(file)):
+    for tree in trees:
+        for node in ast.walk(tree):
             if isinstance(node, FUNCTIONS):
                 functions[node.name].append(node)
             elif isinstance(node, ast.ClassDef):

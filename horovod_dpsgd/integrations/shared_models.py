@@ -7,8 +7,6 @@ those with unused parameters, are averaged when they end.
 A model that only some ranks prepare, or whose shapes differ between them, stays each rank's own.
 """
 
-import sys
-import traceback
 import weakref
 import zlib
 from collections import Counter
@@ -36,12 +34,12 @@ from horovod_dpsgd.script import choice
 from horovod_dpsgd.script.state.state_sync import start_from_mean
 from horovod_dpsgd.script.step.participant import of_model, open_in
 from horovod_dpsgd.script.warnings import log
-from horovod_dpsgd.system import processes
+from horovod_dpsgd.system import own_code, processes
 from horovod_dpsgd.system.once import Once
 
 PREPARE = "prepare()"  # in stall messages
 BUCKET_OPTIONS = ("bucket_cap_mb", "gradient_as_bucket_view")  # of DistributedDataParallelKwargs
-PLUMBING = sys.stdlib_module_names | {"accelerate", "horovod_dpsgd"}  # whose lines may differ between hosts
+PLUMBING = {"accelerate", "horovod_dpsgd"}  # whose lines may differ between hosts
 NOT_SHARED = (
     "the ranks do not all prepare this %s in the same line, in time and with the same shapes, so each keeps its own "
     "weights and gradients until an optimizer of it is prepared"
@@ -129,7 +127,7 @@ class SharedModels:
         job = self.job
         trainable = [p for p in module.parameters() if p.requires_grad]
         if job.size == 1 or processes.is_elastic() or not trainable:  # accelerate does not wrap these either
-            self.use.is_trained |= bool(trainable)  # no wrapper could tell
+            self.use.is_trained |= bool(trainable)  # without a wrapper, calls in training mode go unnoticed
             return placed
         is_new = module not in _shared or _shared[module].owner() is not self
         if is_new and self._do_all_prepare(module):
@@ -158,8 +156,9 @@ class SharedModels:
     def _are_all_here(self) -> bool:
         job = self.job
         record = job.whereabouts.record()
+        lines = [line for _, line in own_code.running_lines(PLUMBING)]
         # Under `main_process_first` the ranks come to the same line one after the other
-        site = f"{_lines_of_script()} {record.collectives} {record.script.collectives}"
+        site = f"{lines} {record.collectives} {record.script.collectives}"
         self._prepared_at[site] += 1  # one line may prepare several models
         call = callers.Call(PREPARE, f"{site} {self._prepared_at[site]}")
         (own_ranks,) = (ranks for ranks in self._members if job.rank in ranks)
@@ -172,15 +171,15 @@ class SharedModels:
         _remove_dropped(job, module)
         self._is_ssgd = choice.wants_ssgd(job)  # its optimizer averages the gradients
         members = choice.choose_members(job, self._ranks_per_learner)
-        is_known = bool(of_model(module, job.group)) or start_from_mean(module, job)  # they have trained it together
+        was_trained_together = bool(of_model(module, job.group)) or start_from_mean(module, job)
         # Between steps, it may be a copy of each learner's own weights, such as a moving average
         has_begun = not self._is_ssgd and _has_training_begun(job)
-        if not (is_known or has_begun):
+        if not (was_trained_together or has_begun):
             broadcast_parameters(_to_broadcast(module), job)
         if self._is_ssgd or len(members) == job.size:
             return
         gradients = gradients_of_learner(job, members, parameter.device)
-        if has_begun and not is_known:
+        if has_begun and not was_trained_together:
             broadcast_parameters(_to_broadcast(module), gradients.ranks)
         shared = _Shared(module, gradients, None, None, weakref.ref(self))
         settings = handler.to_kwargs() if handler is not None else {}
@@ -249,11 +248,6 @@ class SharedModels:
             if chosen:
                 stack.enter_context(own[0].gradients.left_to_ddp(p for each in chosen for p in each.parameters))
             yield
-
-
-def _lines_of_script() -> list[int]:
-    stack = traceback.walk_stack(sys._getframe())
-    return [line for frame, line in stack if frame.f_globals.get("__name__", "").partition(".")[0] not in PLUMBING]
 
 
 def _has_same_layout(module: nn.Module, job: Learners) -> bool:

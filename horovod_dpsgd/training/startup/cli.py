@@ -18,6 +18,7 @@ from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.job.signals import Requests
+from horovod_dpsgd.system.own_code import is_installed
 from horovod_dpsgd.system.processes import environment_local_rank, is_elastic
 from horovod_dpsgd.terminal.command_line import exit_on_user_error, give_up
 from horovod_dpsgd.terminal.progress import bar
@@ -165,5 +166,4 @@ def _should_log(record: logging.LogRecord) -> bool:
     """Show only the warnings of other installed libraries: the hub's client, for one, logs every HTTP request."""
     if record.levelno >= logging.WARNING or record.name.startswith(("horovod_dpsgd", "benchmarks")):
         return True
-    folders = Path(record.pathname).parts
-    return "site-packages" not in folders and "dist-packages" not in folders
+    return not is_installed(record.pathname)
