@@ -26,7 +26,7 @@ from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 from horovod_dpsgd.integrations import stand_in
 
 PREFIX = "module."  # of the keys in DDP's state dict
-TRACES_SLOTS = torch.__version__ >= "2.6"  # in PyTorch 2.4, torch.compile cannot read `_dpsgd_parts`
+TRACES_SLOTS = torch.__version__ >= "2.7"  # before, torch.compile or torch.export cannot read `_dpsgd_parts`
 
 
 def _refuse_join(*_args: Any, **_kwargs: Any) -> NoReturn:
@@ -132,7 +132,10 @@ class PreparedModel:
             raise
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        can_read_parts = TRACES_SLOTS or not torch.compiler.is_compiling()
+        is_traced = torch.compiler.is_compiling()
+        if not is_traced:
+            _follow_class(self)
+        can_read_parts = TRACES_SLOTS or not is_traced
         if can_read_parts and torch.is_grad_enabled() and self._dpsgd_parts.module.training:
             self._dpsgd_parts.use.is_trained = True
         return super().__call__(*args, **kwargs)  # type: ignore[misc]
@@ -142,8 +145,7 @@ class PreparedModel:
         placed = self._dpsgd_parts.placed
         kind = type(placed)
         result = inspect.getattr_static(kind, "apply").__get__(placed, kind)(*args, **kwargs)
-        if type(placed) is not kind:  # as after a parametrization
-            self.__class__ = type(placed)
+        _follow_class(self)
         return self if result is placed else result
 
     def load_state_dict(self, state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> Any:
@@ -173,18 +175,26 @@ class PreparedModel:
         return hash(self._dpsgd_parts.placed)
 
 
+def _follow_class(prepared: PreparedModel) -> None:
+    """The class of the model inside may have been changed, as by a parametrization."""
+    kind = type(prepared._dpsgd_parts.placed)
+    if kind is not stand_in.original(type(prepared)):
+        prepared.__class__ = kind
+
+
 @functools.cache
 def _derived(kind: type) -> type:
     return stand_in.derive(PreparedModel, kind, slots=("_dpsgd_parts",))
 
 
 def wrap(parts: Parts) -> nn.Module:
-    """Return a `PreparedModel`. Graphs, and a model that has a `module` of its own, stay as they are."""
+    """Return a `PreparedModel`. Graphs, and models that have slots or a `module` of their own, stay as they are."""
     is_script = isinstance(parts.module, getattr(torch.jit, "ScriptModule", ()))  # PyTorch is removing it
     is_graph = isinstance(parts.module, torch.fx.GraphModule)  # which keeps its code in its class
-    if is_script or is_graph or hasattr(parts.module, "module"):
-        return parts.placed
     kind: type = type(parts.placed)
+    has_slots = any(vars(base).get("__slots__") for base in kind.__mro__)  # which two objects cannot share
+    if is_script or is_graph or has_slots or hasattr(parts.module, "module"):
+        return parts.placed
     prepared: nn.Module = object.__new__(_derived(kind))
     object.__setattr__(prepared, "__dict__", parts.placed.__dict__)
     object.__setattr__(prepared, "_dpsgd_parts", parts)

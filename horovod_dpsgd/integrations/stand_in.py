@@ -1,18 +1,29 @@
 """Make a subclass that stands in for its base class, when a script takes `type(model)` for the model's own class.
 
-Objects that the script creates from the subclass, and classes that it derives from it, have the base class instead.
+Calling the subclass, deriving from it, assigning to it and pickling it all act on the base class instead.
 """
 
+import copyreg
+import inspect
+import operator
+import sys
 from abc import ABCMeta
+from collections import defaultdict, deque
 from typing import Any
+
+ABSENT = object()
+NESTED_PATCHES = 8  # that can be undone. Without a limit, an assignment in each step would keep all its values
 
 
 class StandIn(ABCMeta):
     """The metaclass of such a subclass. It derives from ABCMeta only so that abstract mixins cause no conflict."""
 
+    _dpsgd_replaced: defaultdict[str, deque[object]]  # what assignments have replaced in the base class, by name
+
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
         """Only a script's subclasses get here."""
-        return type(name, tuple(map(original, bases)), namespace, **options)
+        caller = sys._getframe(1).f_globals.get("__name__")
+        return type(name, tuple(map(original, bases)), {"__module__": caller} | namespace, **options)
 
     def __call__(cls, *args: Any, **kwargs: Any) -> Any:
         return original(cls)(*args, **kwargs)
@@ -23,38 +34,72 @@ class StandIn(ABCMeta):
     def __subclasscheck__(cls, subclass: type) -> bool:
         return type.__subclasscheck__(original(cls), subclass)  # ABCMeta's would ask this subclass again
 
-    # torch.nn.utils.parametrize adds properties to an object's class, and in the end restores that class's first base
-
     def __setattr__(cls, name: str, value: object) -> None:
-        type.__setattr__(original(cls) if isinstance(value, property) else cls, name, value)
+        mixin = cls.__mro__[1]
+        if callable(vars(mixin).get(name)):  # it calls the base's method, so a patch there that calls it would recurse
+            type.__setattr__(cls, name, value)
+            return
+        base = original(cls)
+        cls._dpsgd_replaced[name].append(vars(base).get(name, ABSENT))
+        setattr(base, name, value)
 
     def __delattr__(cls, name: str) -> None:
-        type.__delattr__(cls if name in vars(cls) else original(cls), name)
+        """Undo the last assignment. `mock.patch` ends that way, since it takes the base's attributes for inherited."""
+        if name in vars(cls):
+            type.__delattr__(cls, name)
+            return
+        replaced = cls._dpsgd_replaced[name]
+        earlier = replaced.pop() if replaced else ABSENT
+        if earlier is ABSENT:
+            delattr(original(cls), name)
+        else:
+            setattr(original(cls), name, earlier)
 
     @property
     def __bases__(cls) -> tuple[type, ...]:  # type: ignore[override]
-        return original(cls).__bases__
+        return original(cls).__bases__  # `remove_parametrizations` restores the first
+
+    @property
+    def __base__(cls) -> type | None:
+        return original(cls).__base__
+
+    @property
+    def __signature__(cls) -> inspect.Signature:
+        return inspect.signature(original(cls))
+
+    @property
+    def __deepcopy__(cls) -> Any:
+        base: Any = original(cls)
+        return base.__deepcopy__  # `register_parametrization` adds one only if the class has none
 
 
 def derive(mixin: type, base: type, slots: tuple[str, ...]) -> type:
     """Return a subclass of both that stands in for `base`. Create its objects with `object.__new__`."""
     metaclass = type("StandIn", (StandIn, type(base)), {})
-    namespace = {
+    copyreg.pickle(metaclass, _reduce)
+    namespace: dict[str, Any] = {
         "__module__": base.__module__,
         "__qualname__": base.__qualname__,
+        "__doc__": base.__doc__,
         "__slots__": slots,
         "__new__": _new_original,
-        "_stands_in_for": base,
+        "_dpsgd_original": base,
+        "_dpsgd_replaced": defaultdict(lambda: deque(maxlen=NESTED_PATCHES)),
     }
     return type.__new__(metaclass, base.__name__, (mixin, base), namespace)
 
 
 def original(kind: type) -> type:
     """Return the class that `kind` stands in for, or else `kind`."""
-    return vars(kind)["_stands_in_for"] if isinstance(kind, StandIn) else kind
+    return vars(kind)["_dpsgd_original"] if isinstance(kind, StandIn) else kind
 
 
 def _new_original(kind: type, *args: Any, **kwargs: Any) -> Any:
     """Code that copies an object calls `__new__` without `__init__`."""
     base: Any = original(kind)
     return base.__new__(base, *args, **kwargs)
+
+
+def _reduce(kind: type) -> tuple[Any, ...]:
+    """The pickle loads without this library."""
+    return operator.getitem, ([original(kind)], 0)

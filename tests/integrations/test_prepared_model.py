@@ -3,6 +3,8 @@
 import abc
 import copy
 import functools
+import inspect
+import pickle
 from collections import OrderedDict
 from unittest import mock
 
@@ -124,9 +126,58 @@ def test_a_parametrization_of_the_wrapper_reaches_the_model_and_can_be_removed()
     torch.testing.assert_close(model(ROWS), expected)
 
 
-def test_a_method_that_is_patched_for_a_while_is_restored():
+def test_a_parametrized_wrapper_can_be_copied():
+    model = prepared()
+    nn.utils.parametrizations.orthogonal(model)
+    assert torch.equal(copy.deepcopy(model)(ROWS), model(ROWS))
+
+
+def test_the_wrapper_follows_a_class_that_the_model_was_given():
+    model = prepared()
+    expected = 2 * model(ROWS)
+    model.module.__class__ = Scaled
+    assert torch.equal(model(ROWS), expected)
+
+
+def test_an_assignment_to_the_class_of_the_wrapper_reaches_the_model():
+    class Own(Scaled):
+        pass
+
+    model = prepared(Own(4, 4))
+    type(model).factor = 3
+    assert Own.factor == 3
+    Own.factor = 4
+    assert model.factor == 4
+
+
+@pytest.mark.parametrize("name", ["forward", "__call__"])
+def test_a_method_that_is_patched_for_a_while_is_restored(name):
     model = prepared(Scaled(4, 4))
     expected = model(ROWS)
-    with mock.patch.object(type(model), "forward", return_value=None):
-        assert model(ROWS) is None
+    method = getattr(type(model), name)
+    with mock.patch.object(type(model), name, lambda *args: -method(*args)):
+        with mock.patch.object(type(model), name, return_value=None):
+            assert model(ROWS) is None
+        assert torch.equal(model(ROWS), -expected)
     assert torch.equal(model(ROWS), expected)
+
+
+def test_the_class_of_the_wrapper_has_the_signature_and_the_pickle_of_the_model_s():
+    kind = type(prepared())
+    assert inspect.signature(kind) == inspect.signature(nn.Linear)
+    assert pickle.loads(pickle.dumps(kind)) is nn.Linear
+
+
+def test_a_model_keeps_the_values_of_its_slots():
+    class Slotted(nn.Linear):
+        __slots__ = ("factor",)
+
+    module = Slotted(4, 4)
+    module.factor = 3
+    assert prepared(module).factor == 3
+
+
+@pytest.mark.parametrize("strict", [False, True])
+def test_the_wrapper_can_be_exported(strict):
+    model = prepared(nn.Sequential(nn.Linear(4, 4)))
+    assert torch.equal(torch.export.export(model, (ROWS,), strict=strict).module()(ROWS), model(ROWS))
