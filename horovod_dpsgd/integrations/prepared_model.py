@@ -26,7 +26,8 @@ from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 from horovod_dpsgd.integrations import stand_in
 
 PREFIX = "module."  # of the keys in DDP's state dict
-TRACES_SLOTS = torch.__version__ >= "2.7"  # before, torch.compile or torch.export cannot read `_dpsgd_parts`
+# torch.export may fail to read `_dpsgd_parts`. Before this version, traced code cannot tell it from torch.compile
+NOTES_COMPILED_CALLS = torch.__version__ >= "2.12"
 
 
 def _refuse_join(*_args: Any, **_kwargs: Any) -> NoReturn:
@@ -132,12 +133,11 @@ class PreparedModel:
             raise
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        is_traced = torch.compiler.is_compiling()
-        if not is_traced:
+        if not torch.compiler.is_compiling():
             _follow_class(self)
-        can_read_parts = TRACES_SLOTS or not is_traced
-        if can_read_parts and torch.is_grad_enabled() and self._dpsgd_parts.module.training:
-            self._dpsgd_parts.use.is_trained = True
+            _note_call(self._dpsgd_parts)
+        elif NOTES_COMPILED_CALLS and not torch.compiler.is_exporting():
+            _note_call(self._dpsgd_parts)
         return super().__call__(*args, **kwargs)  # type: ignore[misc]
 
     def apply(self, *args: Any, **kwargs: Any) -> Any:
@@ -173,6 +173,13 @@ class PreparedModel:
 
     def __hash__(self) -> int:
         return hash(self._dpsgd_parts.placed)
+
+
+def _note_call(parts: Parts) -> None:
+    if parts.use.is_trained:  # compiled activation checkpointing allows no assignment
+        return
+    if torch.is_grad_enabled() and parts.module.training:
+        parts.use.is_trained = True
 
 
 def _follow_class(prepared: PreparedModel) -> None:

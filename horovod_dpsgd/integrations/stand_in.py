@@ -12,12 +12,14 @@ from collections import defaultdict, deque
 from typing import Any
 
 ABSENT = object()
+NOT_INHERITED = ("__name__", "__qualname__", "__module__", "__doc__")
 NESTED_PATCHES = 8  # that can be undone. Without a limit, an assignment in each step would keep all its values
 
 
 class StandIn(ABCMeta):
     """The metaclass of such a subclass. It derives from ABCMeta only so that abstract mixins cause no conflict."""
 
+    _dpsgd_original: type
     _dpsgd_replaced: defaultdict[str, deque[object]]  # what assignments have replaced in the base class, by name
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
@@ -42,6 +44,8 @@ class StandIn(ABCMeta):
         base = original(cls)
         cls._dpsgd_replaced[name].append(vars(base).get(name, ABSENT))
         setattr(base, name, value)
+        if name in NOT_INHERITED:
+            type.__setattr__(cls, name, value)
 
     def __delattr__(cls, name: str) -> None:
         """Undo the last assignment. `mock.patch` ends that way, since it takes the base's attributes for inherited."""
@@ -91,7 +95,7 @@ def derive(mixin: type, base: type, slots: tuple[str, ...]) -> type:
 
 def original(kind: type) -> type:
     """Return the class that `kind` stands in for, or else `kind`."""
-    return vars(kind)["_dpsgd_original"] if isinstance(kind, StandIn) else kind
+    return kind._dpsgd_original if isinstance(kind, StandIn) else kind
 
 
 def _new_original(kind: type, *args: Any, **kwargs: Any) -> Any:

@@ -11,8 +11,9 @@ from unittest import mock
 import pytest
 import torch
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 
-from horovod_dpsgd.integrations.prepared_model import TRACES_SLOTS, Parts, Use, wrap
+from horovod_dpsgd.integrations.prepared_model import NOTES_COMPILED_CALLS, Parts, Use, wrap
 
 ROWS = torch.ones(2, 4)
 
@@ -85,7 +86,7 @@ def test_only_a_call_of_the_wrapper_with_gradients_in_training_mode_is_training(
     model.eval()(ROWS)
     assert not use.is_trained
     model.train()(ROWS)
-    assert use.is_trained == (TRACES_SLOTS or not is_compiled)
+    assert use.is_trained == (NOTES_COMPILED_CALLS or not is_compiled)
 
 
 def test_the_class_of_the_wrapper_makes_ordinary_models():
@@ -148,6 +149,8 @@ def test_an_assignment_to_the_class_of_the_wrapper_reaches_the_model():
     assert Own.factor == 3
     Own.factor = 4
     assert model.factor == 4
+    type(model).__name__ = "Renamed"
+    assert type(model).__name__ == Own.__name__ == "Renamed"
 
 
 @pytest.mark.parametrize("name", ["forward", "__call__"])
@@ -177,7 +180,25 @@ def test_a_model_keeps_the_values_of_its_slots():
     assert prepared(module).factor == 3
 
 
+class Outer(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.layer = nn.Linear(4, 4)
+
+    def forward(self, rows):
+        return self.layer(rows)
+
+
 @pytest.mark.parametrize("strict", [False, True])
-def test_the_wrapper_can_be_exported(strict):
-    model = prepared(nn.Sequential(nn.Linear(4, 4)))
-    assert torch.equal(torch.export.export(model, (ROWS,), strict=strict).module()(ROWS), model(ROWS))
+def test_the_wrapper_can_be_exported_which_is_no_training(strict):
+    use = Use()
+    model = prepared(Outer(), use)
+    exported = torch.export.export(model, (ROWS,), strict=strict)
+    assert not use.is_trained
+    assert torch.equal(exported.module()(ROWS), model(ROWS))
+
+
+def test_a_compiled_step_may_checkpoint_the_wrapper():
+    model = prepared(Outer(), Use(is_trained=True))
+    step = torch.compile(lambda rows: checkpoint(model, rows, use_reentrant=False), backend="eager", fullgraph=True)
+    assert torch.equal(step(ROWS), model(ROWS))
