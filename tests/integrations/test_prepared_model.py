@@ -58,7 +58,9 @@ def test_an_initialization_by_exact_type_reaches_the_model():
 def test_the_wrapper_follows_a_class_that_apply_has_changed():
     model = prepared()
     expected = model(ROWS)
+    weight = model.weight.detach().clone()
     model.apply(nn.utils.parametrizations.weight_norm)
+    torch.testing.assert_close(model.weight, weight)  # before a call, which would update the class too
     torch.testing.assert_close(model(ROWS), expected)
 
 
