@@ -26,7 +26,8 @@ from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 from horovod_dpsgd.integrations import stand_in
 
 PREFIX = "module."  # of the keys in DDP's state dict
-# torch.export may fail to read `_dpsgd_parts`. Before this version, traced code cannot tell it from torch.compile
+# Whether a compiled call counts as training. That reads the slot `_dpsgd_parts`, which can make torch.export fail, so
+# exports must be left out. Before PyTorch 2.12, `is_exporting()` is missing, or true under torch.compile too
 NOTES_COMPILED_CALLS = torch.__version__ >= "2.12"
 
 
@@ -144,6 +145,7 @@ class PreparedModel:
         """The function gets the model itself, since it may ask for the exact type."""
         placed = self._dpsgd_parts.placed
         kind = type(placed)
+        # The class's `apply`, because one that a script has set on the object may call this method
         result = inspect.getattr_static(kind, "apply").__get__(placed, kind)(*args, **kwargs)
         _follow_class(self)
         return self if result is placed else result
@@ -176,14 +178,15 @@ class PreparedModel:
 
 
 def _note_call(parts: Parts) -> None:
-    if parts.use.is_trained:  # compiled activation checkpointing allows no assignment
+    """Count a call with gradients in training mode as training."""
+    if parts.use.is_trained:  # avoid the assignment, which torch.compile refuses inside `checkpoint()`
         return
     if torch.is_grad_enabled() and parts.module.training:
         parts.use.is_trained = True
 
 
 def _follow_class(prepared: PreparedModel) -> None:
-    """The class of the model inside may have been changed, as by a parametrization."""
+    """Update the wrapper's class if that of the model has changed, as it does in a parametrization."""
     kind = type(prepared._dpsgd_parts.placed)
     if kind is not stand_in.original(type(prepared)):
         prepared.__class__ = kind

@@ -13,7 +13,8 @@ from typing import Any
 
 ABSENT = object()
 NOT_INHERITED = ("__name__", "__qualname__", "__module__", "__doc__")
-NESTED_PATCHES = 8  # that can be undone. Without a limit, an assignment in each step would keep all its values
+# How many assignments to one name can be undone. Without a limit, one in each step would keep all old values alive
+NESTED_PATCHES = 8
 
 
 class StandIn(ABCMeta):
@@ -23,7 +24,7 @@ class StandIn(ABCMeta):
     _dpsgd_replaced: defaultdict[str, deque[object]]  # what assignments have replaced in the base class, by name
 
     def __new__(mcs, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **options: Any) -> Any:
-        """Only a script's subclasses get here."""
+        """Derive a script's subclass from the base class instead. `derive` bypasses this method."""
         caller = sys._getframe(1).f_globals.get("__name__")
         return type(name, tuple(map(original, bases)), {"__module__": caller} | namespace, **options)
 
@@ -37,8 +38,12 @@ class StandIn(ABCMeta):
         return type.__subclasscheck__(original(cls), subclass)  # ABCMeta's would ask this subclass again
 
     def __setattr__(cls, name: str, value: object) -> None:
+        """Assign to the base class, unless the mixin overrides a method of this name.
+
+        A patch of such a method usually calls the mixin's version, which calls the base's. There it would recurse.
+        """
         mixin = cls.__mro__[1]
-        if callable(vars(mixin).get(name)):  # it calls the base's method, so a patch there that calls it would recurse
+        if callable(vars(mixin).get(name)):
             type.__setattr__(cls, name, value)
             return
         base = original(cls)
@@ -48,7 +53,11 @@ class StandIn(ABCMeta):
             type.__setattr__(cls, name, value)
 
     def __delattr__(cls, name: str) -> None:
-        """Undo the last assignment. `mock.patch` ends that way, since it takes the base's attributes for inherited."""
+        """Undo the last assignment.
+
+        `mock.patch` ends by deleting its patch, and expects the inherited value to reappear. But the patch has replaced
+        that value in the base class.
+        """
         if name in vars(cls):
             type.__delattr__(cls, name)
             return
