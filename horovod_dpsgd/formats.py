@@ -2,7 +2,7 @@
 
 from horovod_dpsgd.errors import DataError
 
-FORMAT = 22
+FORMAT = 23
 
 
 def check_known(found: object, origin: str) -> int:

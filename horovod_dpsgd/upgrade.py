@@ -94,8 +94,14 @@ def _to_21(state: State) -> State:
     return state | {"even_shares": True}
 
 
+def _to_23(state: State) -> State:
+    if "rescaling" in state:
+        state = _filled(state, {"rescaling": {"sharp_directions": {"updates": 0, "matrices": []}}})
+    return state | {"rescales_all_directions": True}
+
+
 # By the format that each step leads to. Formats 11 and 12 only added entries that are optional today, too
-STEPS = {2: _to_2, 5: _to_5, 7: _to_7, 10: _to_10, 21: _to_21}
+STEPS = {2: _to_2, 5: _to_5, 7: _to_7, 10: _to_10, 21: _to_21, 23: _to_23}
 
 
 def _filled(state: State, defaults: State) -> State:

@@ -100,6 +100,7 @@ class Decentralized(Adaptable):
             exchanged_bytes=4 / (settings.compression_ratio or shares_of(self.topology)) / ranks_with_copies,
             slow_momentum=settings.slow_momentum,
             ignores_sharding=self.replica.is_sharded_by_rows,
+            masters=self.masters,
         )
         self._sketches = self._make_sketches()
         self._make_exchange_of_part()

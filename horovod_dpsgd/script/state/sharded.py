@@ -36,7 +36,10 @@ except ImportError as error:
     raise MachineError(f"sharded models need PyTorch 2.6 or newer; with {torch.__version__}: {error}") from error
 
 # The rest of an optimizer's own state is laid out by shards: the scales of compression, and a message in flight
-PORTABLE = ("format", "step", "saved_by", "progress", "data_positions", "rescaling", "unaveraged", "even_shares")
+PORTABLE = (
+    "format", "step", "saved_by", "progress", "data_positions", "rescaling", "unaveraged", "even_shares",
+    "rescales_all_directions",
+)  # fmt: skip
 
 _shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionary()  # optimizers can share a model
 

@@ -93,6 +93,7 @@ class Loaded(NamedTuple):
         weights: The checksum of its weights.
         weights_may_differ: Whether training has begun.
         even_shares: The state's entry of that name (see `DPSGD.keeps_even_shares`).
+        rescales_all_directions: The same for `Rescaler`.
     """
 
     name: str
@@ -103,6 +104,7 @@ class Loaded(NamedTuple):
     weights_may_differ: bool = False
     progress: dict[str, Any] | None = None
     even_shares: bool = False
+    rescales_all_directions: bool = False
 
 
 class StateSync:
@@ -195,6 +197,7 @@ class StateSync:
             saved_by=own_state.get("saved_by"),
             step=own_state.get("step"),
             even_shares=own_state.get("even_shares", False),
+            rescales_all_directions=own_state.get("rescales_all_directions", False),
         )
         self.is_reached = False
 
@@ -249,6 +252,8 @@ class StateSync:
             broadcast_state(algorithm)
         if shares_state or not first.weights_may_differ:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
+        if first.saved_by and isinstance(algorithm, Decentralized):
+            algorithm.rescaler.rescales_all_directions = first.rescales_all_directions
         if first.saved_by and isinstance(algorithm, DPSGD):
             algorithm.choose_shares(first.even_shares)
         if algorithm.replica.counterparts.size == 1 and all(peer.saved_by == first.name for peer in everyone):
