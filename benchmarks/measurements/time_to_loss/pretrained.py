@@ -1,14 +1,17 @@
-"""Fine-tune all weights of a pretrained model with compressed DPSGD, beside SSGD, PowerSGD and a control.
+"""Fine-tune all weights of a pretrained model with compressed DPSGD, beside SSGD, PowerSGD and controls.
 
     python -m benchmarks.measurements.time_to_loss.pretrained resnet18 CIFAR10 --output pretrained.jsonl
 
 Each run is a job of the training programs, and all take SSGD's learning rate. One rank stands for a host, whose ranks
 would average their gradients. The methods are:
 
-    ssgd            one rank with the whole batch
-    powersgd-R      PyTorch's PowerSGD of rank R. It is linear, so two ranks compute the steps of any number of hosts
-    alone           the control: learners that average their weights only at the end
-    TOPOLOGY-N      DPSGD with compression=N, such as doubling-64
+    ssgd             one rank with the whole batch
+    ssgd-short       a control: the same with DPSGD's short steps along sharp directions
+    powersgd-R       PyTorch's PowerSGD of rank R. It is linear, so two ranks compute the steps of any number of hosts
+    alone            a control: learners that average their weights only at the end
+    TOPOLOGY-N       DPSGD with compression=N, such as doubling-64
+    TOPOLOGY-N-long  a control: the same without those short steps
+    elastic-N        an elastic job with asynchronous learners, `doubling` and compression=N
 """
 
 import json
@@ -26,8 +29,9 @@ from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 
 PROGRAM = "python -m benchmarks.measurements.time_to_loss.pretrained"
-METHOD = re.compile(r"ssgd|alone|(powersgd|matching|doubling)-[1-9]\d*")
-DEFAULT_METHODS = ("ssgd", "powersgd-5", "alone", "doubling-64")
+METHOD = re.compile(r"ssgd(-short)?|alone|(powersgd|elastic)-[1-9]\d*|(matching|doubling)-[1-9]\d*(-long)?")
+CONTROLS = "benchmarks.measurements.time_to_loss.controls"
+DEFAULT_METHODS = ("ssgd", "ssgd-short", "powersgd-5", "alone", "doubling-64")
 
 
 class Experiment(NamedTuple):
@@ -47,6 +51,10 @@ EXPERIMENTS = {
     ),
     "minilm": Experiment("nlp", "fine-tune-encoder", 2e-4, 80, ("batch_size=32", "min_rank_batch=4")),
     "distilgpt2": Experiment("nlp", "fine-tune-gpt2", 5e-5, 150, ("data_options.heldout_blocks=256",)),
+    # Thinner adapters have no sharp directions
+    "distilgpt2-lora": Experiment(
+        "nlp", "fine-tune-gpt2", 5e-4, 150, ("data_options.heldout_blocks=256", "model_options.lora_rank=32")
+    ),
 }
 
 
@@ -62,26 +70,37 @@ class Run:
     steps: int
 
     @classmethod
-    def of(cls, model: str, method: str, hosts: int, seed: int) -> "Run":
+    def of(cls, model: str, method: str, hosts: int, seed: int, steps: int | None = None) -> "Run":
         name = method.partition("-")[0]
         ranks = {"ssgd": 1, "powersgd": 2}.get(name, hosts)
-        return cls(model, method, ranks, seed, EXPERIMENTS[model].lr, EXPERIMENTS[model].steps)
+        return cls(model, method, ranks, seed, EXPERIMENTS[model].lr, steps or EXPERIMENTS[model].steps)
 
     def launcher(self) -> list[str]:
         """Return the command that starts Python on each rank. PowerSGD is an option of DDP, and so needs torchrun."""
         if self.method.startswith("powersgd"):
             return [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={self.ranks}"]
+        if self.method.startswith("elastic"):
+            learners = [f"--learners={self.ranks}", f"--min-learners={self.ranks}"]
+            return [sys.executable, "-m", "horovod_dpsgd.elastic", *learners]
         return [*mpirun(self.ranks), sys.executable]
+
+    def program(self) -> list[str]:
+        """Return the arguments that make Python run the training program."""
+        module = f"benchmarks.{EXPERIMENTS[self.model].domain}.train"
+        variant = self.method.split("-")[-1]
+        return ["-m", CONTROLS, variant, module] if variant in ("short", "long") else ["-m", module]
 
     def keys(self) -> list[str]:
         """Return the keys of the recipe that choose the method."""
-        name, _, number = self.method.partition("-")
+        name, _, number = self.method.removesuffix("-long").partition("-")
         if name == "ssgd":
             return ["algo=ssgd"]
         if name == "powersgd":
             return ["algo=ssgd", f"power_sgd_rank={number}"]
         if name == "alone":
             return ["topology=matching", f"local_steps={self.steps + 1}"]
+        if name == "elastic":
+            return ["algo=adpsgd", "topology=doubling", f"compression={number}"]
         return [f"topology={name}", f"compression={number}"]
 
 
@@ -90,7 +109,7 @@ def train(run: Run, data: Path) -> Row:
     experiment = EXPERIMENTS[run.model]
     keys = [*experiment.keys, *run.keys(), "eval_own=false", "checkpoint_at_end=false", "checkpoint_minutes=0"]
     keys += [f"seed={run.seed}", f"lr={run.lr:f}", f"max_steps={run.steps}", f"warmup={run.steps // 10}"]
-    command = [*run.launcher(), "-m", f"benchmarks.{experiment.domain}.train", "--recipe", experiment.recipe]
+    command = [*run.launcher(), *run.program(), "--recipe", experiment.recipe]
     for key in keys:
         command += ["--set", key]
     with tempfile.TemporaryDirectory() as folder:
@@ -107,10 +126,11 @@ def main() -> None:
     parser.add_argument("--hosts", type=count, default=8, metavar="N", help="default: %(default)s")
     parser.add_argument("--methods", nargs="+", default=DEFAULT_METHODS, help=f"default: {' '.join(DEFAULT_METHODS)}")
     parser.add_argument("--seed", type=int, nargs="+", default=[1, 2, 3], help="default: 1 2 3")
+    parser.add_argument("--steps", type=count, help="default: 80 for minilm, and 150 for the others")
     args = parser.parse_args()
     for method in args.methods:
         if not METHOD.fullmatch(method):
-            parser.error(f"{method} is not one of ssgd, powersgd-R, alone, matching-N and doubling-N")
+            parser.error(f"{method} is no method: --help lists them")
     store = ResultStore(args.output, packages=("torch", "transformers", "timm"))
 
     def heldout(run: Run) -> Row:
@@ -120,7 +140,7 @@ def main() -> None:
 
     rows = []
     for method in args.methods:
-        results = [heldout(Run.of(args.model, method, args.hosts, seed)) for seed in args.seed]
+        results = [heldout(Run.of(args.model, method, args.hosts, seed, args.steps)) for seed in args.seed]
         accuracies = [100 - result["error_percent"] for result in results]
         losses = [result["loss"] for result in results]
         rows.append([method, median_and_range(accuracies, 1), median_and_range(losses, 3)])
