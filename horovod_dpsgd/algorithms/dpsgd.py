@@ -48,6 +48,7 @@ class DPSGD(Decentralized):
     exchange: gossip.Exchange
     keeps_even_shares = False
     _planner: Planner | None = None
+    _has_called_closure = False  # the optimizer has then updated already, and the gradients are this step's
 
     def __init__(
         self,
@@ -74,7 +75,7 @@ class DPSGD(Decentralized):
             owners = {copy: p for p, copy in self.masters.of.values()}  # master weights have no gradients
             parameters = [owners.get(p, p) for p in self._origins]
             codec = cast(ModuloCodec, self.exchange.codec)
-            self._planner = Planner(codec, self.counterparts, self.optimizer, parameters, self._groups_of(parameters))
+            self._planner = Planner(codec, self.counterparts, self.optimizer, parameters)
 
     def _suits_a_plan(self) -> bool:
         """The learners of an elastic job cannot wait for a plan, and SGD's drift grows with the gradient by itself."""
@@ -122,8 +123,9 @@ class DPSGD(Decentralized):
         planner = self._planner_of_step()
         if update:
             self.clip_gradients()
-        if update and planner:
+        if planner and (update or self._has_called_closure):
             planner.measure()
+        self._has_called_closure = False
 
         if self.mixes_after_update:
             self._update(update)  # w_j(t) - alpha grad L_j(w_j(t))
@@ -195,6 +197,7 @@ class DPSGD(Decentralized):
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         self.exchange.is_unchanged = False  # the update comes first, and is added to the average
+        self._has_called_closure = True
         return super().closure(closure)
 
     def postpone_average(self, update: bool) -> None:

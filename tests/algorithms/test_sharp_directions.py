@@ -322,5 +322,6 @@ def test_matrices_may_come_and_go_and_lack_a_gradient():
         learner.train([step], oscillating)
         assert torch.equal(twin, before) == (twin.grad is None)
     learner.optimizer.param_groups[1]["params"].remove(twin)  # so `other` takes its position
+    del learner.optimizer.state[twin]
     learner.train(range(30, 33), oscillating)
     assert is_shortened(learner, 33) and other.isfinite().all()

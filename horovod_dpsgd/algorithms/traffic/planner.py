@@ -1,6 +1,6 @@
 """Keep the plan of a compressed exchange up to date with the gradients. `urgency` has the rule and its schedule."""
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -23,7 +23,6 @@ class Planner:
         learners: The ranks that exchange this part.
         optimizer: Has the learning rates.
         parameters: For each tensor of the part, the parameter whose gradient stands for it.
-        groups: The index of each parameter's group in the optimizer.
     """
 
     def __init__(
@@ -32,14 +31,11 @@ class Planner:
         learners: Learners,
         optimizer: Optimizer,
         parameters: Sequence[Tensor],
-        groups: Sequence[int],
     ) -> None:
         self._codec = codec
         self._learners = learners
         self._optimizer = optimizer
-        group_of = dict(zip(parameters, groups, strict=True))  # several pieces may lie in one parameter
-        self._parameters = list(group_of)
-        self._groups = list(group_of.values())
+        self._parameters = list(dict.fromkeys(parameters))  # several pieces may lie in one parameter
         places = {p: place for place, p in enumerate(self._parameters)}
         self._places = [places[p] for p in parameters]
         self._reports = Reports(learners)
@@ -63,9 +59,16 @@ class Planner:
         """Change the plan, or send a report, if that is due."""
         if self._urgencies:
             self._codec.plan([self._urgencies[place] for place in self._places], weights)
-        rates = [1 if group.get("lr") is None else group["lr"] for group in self._optimizer.param_groups]
-        self._sizes.end_exchange([rates[group] for group in self._groups])
+        self._sizes.end_exchange(self._rates())
         self._reports.send(self._sizes)
+
+    def _rates(self) -> Iterator[float | Tensor]:
+        """Yield each parameter's learning rate, or 0 if the script has taken it out of the optimizer."""
+        rate_of = {}
+        for group in self._optimizer.param_groups:
+            rate_of |= dict.fromkeys(group["params"], 1 if group.get("lr") is None else group["lr"])
+        for p in self._parameters:
+            yield rate_of.get(p, 0)
 
     def state_dict(self) -> dict[str, Any]:
         return {KEY: self._sizes.state_dict()}

@@ -12,7 +12,7 @@ script's calls.
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
@@ -61,11 +61,11 @@ class GradientSizes:
         parts = squares.div_(squares.sum()).nan_to_num_(0)
         self._sums = parts if self._sums is None else parts.add_(self._sums.to(parts.device))
 
-    def end_exchange(self, rates: Sequence[float | Tensor]) -> None:
+    def end_exchange(self, rates: Iterable[float | Tensor]) -> None:
         """Count an exchange, and make the `report` if one is due.
 
         Args:
-            rates: The learning rate of each tensor.
+            rates: The learning rate of each tensor. They are only read for a report.
         """
         is_due = self.exchanges + 1 == _next_report(self.exchanges)
         self.exchanges += 1
@@ -74,8 +74,9 @@ class GradientSizes:
             return
         sums = [0.0] * len(self._sizes) if self._sums is None else self._sums.tolist()
         self._sums = None
-        largest = max(map(float, rates))
-        speeds = [float(rate) / largest if largest else 1 for rate in rates]  # a warm-up may begin at 0
+        numbers = list(map(float, rates))
+        largest = max(numbers)
+        speeds = [rate / largest if largest else 1 for rate in numbers]  # a warm-up may begin at 0
         each = zip(sums, self._sizes, speeds, strict=True)
         self.report = bytes(_as_byte(total / max(1, size) * speed**2) for total, size, speed in each)
 

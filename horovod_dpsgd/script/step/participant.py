@@ -33,6 +33,7 @@ from horovod_dpsgd.script.checks.model_hooks import ModelUsage
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.dcp_callers import StateDictCallers
 from horovod_dpsgd.script.state.state_sync import StateSync, broadcast_state, catch_up
+from horovod_dpsgd.script.step.late_changes import LateChanges
 from horovod_dpsgd.script.step.loaded_weights import WeightLoadDetector
 from horovod_dpsgd.script.step.publishing import PublishTiming
 from horovod_dpsgd.script.step.skipped_steps import AloneInStep, SkipDetector
@@ -122,6 +123,12 @@ class Participant:
             with interrupts.deferred():  # half a message would block the connection that `averaged()` needs
                 self.is_published = True
                 self.algorithm.begin_step()
+                if self._publishes_codes() and not self.is_stepping:
+                    self._late_changes.note_published()
+
+    def _publishes_codes(self) -> bool:
+        algorithm = self.algorithm
+        return isinstance(algorithm, DPSGD) and not (algorithm.exchange.codec.is_whole or algorithm.mixes_after_update)
 
     def publish_if_safe(self) -> None:
         """Publish at the script's request, unless it changes its weights afterwards, which would lose the average."""
@@ -239,7 +246,7 @@ class Participant:
         if self.algorithm.may_have_made_masters() and self.algorithm.take_masters():
             self.note_new_exchange()
         self.timing.decide(has_changed)
-        if self.algorithm.keep_restored_weights():
+        if self.algorithm.keep_restored_weights() or self._late_changes.have_happened():
             self.timing.note_change()
 
     # Steps without an update
@@ -454,6 +461,7 @@ class Participant:
     def note_new_exchange(self) -> None:
         """Reset what depends on the exchanged parameters. Call it when the algorithm has taken other ones."""
         self.skips.passes.note_new_parameters()
+        self._late_changes = LateChanges(self.algorithm.parameters.parameters)
         for observer in self.observers:
             observer.note_new_exchange()
         self.is_published = False

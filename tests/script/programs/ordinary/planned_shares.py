@@ -147,3 +147,52 @@ def expect_to_average_at_once(model: UnlikeTensors, optimizer: dpsgd.Decentraliz
     optimizer.step()
     removed = 1 - model.distances(learners).square().sum() / before
     assert removed > 0.5 * optimizer.algorithm.exchange.codec.fraction, removed
+
+
+def check_a_group_that_the_script_removes_gets_the_smallest_share() -> None:
+    model = UnlikeTensors()
+    model.urgent = [0, 23]
+    adam = torch.optim.AdamW([{"params": model[:12]}, {"params": model[12:]}], lr=1e-3)
+    optimizer = dpsgd.DecentralizedOptimizer(adam, model, rescale_updates=True, compression=64)
+    model.train_steps(optimizer, range(2), RANK)
+    del optimizer.param_groups[0]
+    model.train_steps(optimizer, range(2, 6), RANK)
+    plan = plan_of(optimizer)
+    assert plan[:12] == [0] * 12 and plan.index(max(plan)) == 23
+    optimizer.close()
+
+
+def check_the_gradients_of_a_closure_are_measured_too() -> None:
+    class OtherAdam(torch.optim.AdamW):
+        """May call its closure several times, for all that the library knows."""
+
+    model = UnlikeTensors()
+    model.urgent = [7]
+    optimizer = dpsgd.DecentralizedOptimizer(
+        OtherAdam(model.parameters()), model, rescale_updates=False, compression=64
+    )
+    for step in range(3):
+        optimizer.zero_grad()
+        optimizer.step(lambda step=step: model(step, RANK).backward())
+    plan = plan_of(optimizer)
+    assert plan.index(max(plan)) == 7
+    optimizer.close()
+
+
+def check_weights_that_are_swapped_from_a_later_step_on_are_published_after_that() -> None:
+    """The gradients do not depend on the weights, so only the steps before the swaps are noticed can differ."""
+    distances = []
+    for first_swap in (4, 99):
+        model, optimizer = started(compression=4)
+        for step in range(16):
+            real = [p.detach().clone() for p in model]
+            if step >= first_swap:
+                torch._foreach_zero_([p.data for p in model])
+            optimizer.zero_grad()
+            model(step, RANK).backward()
+            torch._foreach_copy_([p.data for p in model], real)
+            optimizer.step()
+        assert optimizer.participant.timing.is_late == (first_swap == 4)
+        distances.append(model.distances(learners).mean())
+        optimizer.close()
+    assert distances[0] < 1.5 * distances[1], distances
