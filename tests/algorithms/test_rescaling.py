@@ -8,6 +8,7 @@ import math
 import pickle
 import random
 import threading
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -244,6 +245,7 @@ def test_each_tensor_steps_at_its_own_rate_with_unchanged_weight_decay(name):
     model, reference = weights(), weights()
     optimizer, each = make(model.parameters()), [make([p]) for p in reference]
     rescaler = Rescaler(optimizer, model, lambda: N)
+    rescaler.rescales_all_directions = True  # test_sharp_directions.py has the rest of the step
     lr, decay = (optimizer.param_groups[0][key] for key in ("lr", "weight_decay"))
     for step in range(16):
         train(model, optimizer, [step], rescaler)
@@ -486,9 +488,10 @@ def test_resuming_is_exact(kind, stop):
 
 def test_a_state_without_momentum_and_sketch_goes_on_with_the_same_factors():
     whole, model = weights(), weights()
-    train(whole, optim.AdamW(whole.parameters()), range(30))
-    optimizer = optim.AdamW(model.parameters())
-    saved = train(model, optimizer, range(12)).state_dict()["rescaling"]
+    with mock.patch.object(Rescaler, "rescales_all_directions", True):
+        train(whole, optim.AdamW(whole.parameters()), range(30))
+        optimizer = optim.AdamW(model.parameters())
+        saved = train(model, optimizer, range(12)).state_dict()["rescaling"]
     signal = {key: saved["signal"][key] for key in ("last", "present")}
     signal |= {"pending": [rows[:2].sum(1) for rows in saved["signal"]["pending"]], "sums": saved["signal"]["sums"][:7]}
     resumed = Rescaler(optimizer, model, lambda: N)

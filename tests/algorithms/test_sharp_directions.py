@@ -49,7 +49,7 @@ class Learner:
 
     @property
     def strength(self):
-        ((*_, strength),) = self.rescaler.state_dict()["rescaling"]["sharp_directions"]["matrices"]
+        ((*_, strength, _),) = self.rescaler.state_dict()["rescaling"]["sharp_directions"]["matrices"]
         return float(strength)
 
 
@@ -74,7 +74,7 @@ def test_the_steps_on_a_quadratic_follow_the_closed_form(curvature):
         model[0].grad = torch.outer(curvature * (model[0].detach() @ SHARP) + offset, SHARP)
         rule.before_update()
         optimizer.step()
-        rule.after_update([Update(factor)])
+        rule.after_update([Update(factor, lr=1)])
 
         strengths = [0] + [1] * 11 if curvature else [0, 1, 0.5] + [0] * 9  # the first step finds the direction
         expected = expected - (1 - strengths[step] * (1 - factor**-2)) * (curvature * expected + offset)
@@ -110,14 +110,28 @@ def test_a_learners_noise_along_a_sharp_direction_shrinks_by_the_square_of_its_f
     assert variances[True] < variances[False] / 6
 
 
+def steady(step):
+    return along_sharp(step) + 10 * torch.outer(noise(0, OUTPUTS), SHARP)
+
+
 @pytest.mark.parametrize("maximize", [False, True])
 def test_a_steady_gradient_gets_its_full_step_back(maximize):
-    def steady(step):
-        return along_sharp(step) + 10 * torch.outer(noise(0, OUTPUTS), SHARP)
-
     with_rule, without = (Learner(has_rule=has_rule, maximize=maximize) for has_rule in (True, False))
     torch.testing.assert_close(with_rule.train(range(30), steady), without.train(range(30), steady))
     assert with_rule.strength == 0 and with_rule.rescaler.factors[0] > 2
+
+
+def test_the_step_stays_short_while_the_learning_rate_rises():
+    learners = Learner(), Learner(has_rule=False)
+    ratios = []
+    for step in range(22):
+        changes = []
+        for learner in learners:
+            learner.optimizer.param_groups[0]["lr"] = 1e-3 * min(step + 1, 21)
+            changes.append((learner.train([step], steady) @ SHARP).norm())
+        ratios.append(float(changes[0] / changes[1]))
+    (factor,) = learners[0].rescaler.factors
+    assert ratios[-2:] == pytest.approx([factor**-2, 1], abs=0.03)
 
 
 # What is shortened
@@ -255,7 +269,7 @@ def test_master_weights_get_a_correction_that_bfloat16_would_round_away():
         before = optimizer.state[model[0]]["master"].clone() if step else None
         rule.before_update()
         optimizer.step()
-        rule.after_update([Update(4)])
+        rule.after_update([Update(4, lr=1e-4)])
         masters.update(model)
     master = optimizer.state[model[0]]["master"]
     full = 1e-4 * model[0].grad.sign().double() @ SHARP

@@ -27,7 +27,7 @@ def add_short_steps_to_ssgd() -> None:
         def after_step(*_: object) -> None:
             updates = []
             for group in optimizer.param_groups:
-                updates += [Update(LEARNERS**0.5, group["lr"] * group["weight_decay"])] * len(group["params"])
+                updates += [Update(LEARNERS**0.5, group["lr"], group["weight_decay"])] * len(group["params"])
             directions.after_update(updates)
 
         optimizer.register_step_pre_hook(lambda *_: directions.before_update())

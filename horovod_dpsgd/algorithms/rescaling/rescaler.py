@@ -231,8 +231,8 @@ class Rescaler:
         updates: list[Update | None] = []
         for (_, group, traits), factor, rate_ratio in zip(self._held(), self.factors, self._rate_ratios, strict=False):
             decay = group.get("weight_decay", 0) if traits.rule is Rule.DECOUPLED else 0
-            # What makes up for steps without a gradient is no longer step than DDP's
-            update = Update(factor / rate_ratio, group["lr"] * decay * rate_ratio, bool(group.get("maximize")))
+            # The part of a factor that makes up for steps without a gradient is not taken back
+            update = Update(factor / rate_ratio, group["lr"], decay * rate_ratio, bool(group.get("maximize")))
             updates.append(update if traits.form is Form.GRADIENT else None)
         return updates
 

@@ -6,10 +6,11 @@ inputs] with the gradient G and the optimizer's update U, without its weight dec
 
     W <- W - U + s (1 - 1/c^2) U V V^T          along V the step is U / c^2, so a batch weighs as little as under DDP
     s <- s - 0.5 cos(G V, previous U V)         between 0 and 1, and 1 at first
-    V <- orthonormalize(G^T G V)                every ten steps. V [inputs, 8] has the leading input directions
+    V <- orthonormalize(G^T G V)                every ten steps. V [inputs, 4] has the leading input directions
 
 If a gradient still points where the previous update did, a longer step would have gained. That is so at a small
-learning rate, where the strength s therefore fades. Each learner has its own V and s, and nothing is sent.
+learning rate, where the strength s therefore fades. But while the rate rises, a step uses s = 1: what long steps gain
+early in a warm-up, they lose at the full rate. Each learner has its own V and s, and nothing is sent.
 
 U V is the change of W V during the optimizer's step, so the rule needs neither a copy of the weights nor the
 optimizer's formula. It leaves alone a weight whose momentum is zero, or whose gradient is if the optimizer has no
@@ -32,7 +33,7 @@ from horovod_dpsgd.pytorch.masters import Masters
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.precision import full_precision
 
-RANK = 8  # directions of each matrix
+RANK = 4  # directions of each matrix
 FADING_RATE = 0.5
 RENEWAL_INTERVAL = 10  # updates
 FIRST_RENEWALS = 3  # updates that all renew the directions, before any factor is above 1
@@ -47,12 +48,14 @@ class Update(NamedTuple):
 
     Attributes:
         factor: c, by which its step was longer than a learner's own.
-        decay: The fraction of the weights that decoupled weight decay has removed.
+        lr: The script's learning rate.
+        weight_decay: Times `lr`, this is the fraction of the weights that decoupled weight decay has removed.
         maximizes: Whether the step has followed the gradient upwards.
     """
 
     factor: float
-    decay: float | Tensor = 0.0
+    lr: float | Tensor
+    weight_decay: float | Tensor = 0.0
     maximizes: bool = False
 
 
@@ -62,6 +65,7 @@ class Estimates(NamedTuple):
     directions: Tensor  # V^T, [RANK, inputs]. Each row is zero or has the length 1
     last_update: Tensor  # (U V)^T, [RANK, outputs]
     strength: Tensor  # s, [1, 1]
+    last_lr: Tensor  # [1, 1]
 
 
 class _Stepped(NamedTuple):
@@ -93,6 +97,7 @@ class SharpDirections:
         self._layout: list[tuple[Any, ...]] = []  # of the parameters, when the following were made
         self._matrices: dict[int, Matrix] = {}
         self._stacks: list[_Stack] = []
+        self._before: list[Tensor] = []  # W V of each stack, during the optimizer's step
 
     @torch.no_grad()
     @full_precision()  # an update is often smaller than what TF32 rounds off a weight
@@ -103,8 +108,9 @@ class SharpDirections:
             self._layout = layout
             self._find_matrices(parameters)
             self._make_stacks(parameters)
+        self._before = []
         for stack in self._stacks:
-            stack.note_weights([local(self._weights_of(parameters[i])) for i in stack.positions])
+            self._before.append(stack.project([local(self._weights_of(parameters[i])) for i in stack.positions]))
 
     @torch.no_grad()
     @full_precision()
@@ -121,7 +127,7 @@ class SharpDirections:
             if update and is_dense(local(parameters[i].grad)):
                 stepped[i] = self._stepped(parameters[i], update)
         for stack in self._stacks:
-            stack.shorten([stepped.get(i) for i in stack.positions])
+            stack.shorten([stepped.get(i) for i in stack.positions], self._before.pop(0))
         for i in stepped:
             weights = self._weights_of(parameters[i])
             if weights is not parameters[i]:
@@ -208,37 +214,45 @@ class _Stack:
             fields.append(torch.stack([t.to(like.device, dtype, non_blocking=not like.is_cpu) for t in field]))
         self.estimates = Estimates(*fields)
 
-    def note_weights(self, weights: list[Tensor]) -> None:
-        self._before = self._multiply(weights, self.estimates.directions)
+    def project(self, tensors: Sequence[Tensor | None]) -> Tensor:
+        """Return this rank's terms of each tensor's product with its V."""
+        return self._multiply(tensors, self.estimates.directions)
 
-    def shorten(self, stepped: list[_Stepped | None]) -> None:
-        """Adapt s, and correct the weights. `stepped` has None for a matrix that the optimizer has left out."""
+    def shorten(self, stepped: list[_Stepped | None], before: Tensor) -> None:
+        """Adapt s, and correct the weights.
+
+        Args:
+            stepped: One for each matrix, or None if the optimizer has left it out.
+            before: The result of `project` for the weights before the step.
+        """
         if not any(stepped):
             return
-        directions, last_update, strength = self.estimates
-        updates = [each.update if each else Update(factor=1) for each in stepped]
-        rows = [(bool(each), 1 - u.factor**-2, u.decay, u.maximizes) for each, u in zip(stepped, updates, strict=True)]
-        is_stepped, cut, decay, maximizes = _columns(rows, like=strength)
+        directions, last_update, strength, last_lr = self.estimates
+        rows = [(True, *each.update) if each else (False, *Update(factor=1, lr=0)) for each in stepped]
+        is_stepped, factor, lr, weight_decay, maximizes = _columns(rows, like=strength)
 
-        after = self._multiply([each and each.weights for each in stepped], directions)
-        update = (self._before - after).addcmul_(self._before, decay, value=-1)
-        rounding = ROUNDING * torch.finfo(update.dtype).eps * self._before.abs().amax(1, keepdim=True)
+        after = self.project([each.weights if each else None for each in stepped])
+        update = (before - after).addcmul_(before, lr * weight_decay, value=-1)
+        rounding = ROUNDING * torch.finfo(update.dtype).eps * before.abs().amax(1, keepdim=True)
         update = update.where(update.abs() > rounding, 0).nan_to_num_(0, 0, 0)
-        gradient = self._multiply([each and each.gradient for each in stepped], directions)
+        gradient = self.project([each.gradient if each else None for each in stepped])
         update, gradient = self._sum_over_shards(torch.stack([update, gradient]))
 
         agreement = _cosine(gradient, last_update) * (1 - 2 * maximizes)
         strength.sub_(agreement, alpha=FADING_RATE).clamp_(0, 1)
+        is_warming_up = lr > last_lr
         last_update.lerp_(update, is_stepped)
+        last_lr.lerp_(lr, is_stepped)
 
-        taken_back = update * (strength * cut)
+        taken_back = update * (strength.masked_fill(is_warming_up, 1) * (1 - factor**-2))
         for matrix, each, outputs, inputs in zip(self._matrices, stepped, taken_back, directions, strict=True):
             if each and each.update.factor > 1:
                 matrix.add_product(each.weights, outputs, inputs, where=each.momentum)
 
     def renew(self, gradients: list[Tensor | None]) -> None:
         """Take a step of power iteration. A matrix without a usable gradient keeps its directions."""
-        old, last_update, _ = self.estimates
+        old = self.estimates.directions
+        last_update = self.estimates.last_update
         start = old + _perturbation(old.shape[2], old.device)
         outputs = _normalized(self._sum_over_shards(self._multiply(gradients, start)))
         inputs = _normalized(self._sum_over_shards(self._multiply(gradients, outputs, transposed=True)))
@@ -265,6 +279,7 @@ def _first_estimates(matrix: Matrix) -> Estimates:
         directions=torch.zeros(RANK, inputs, device="cpu"),
         last_update=torch.zeros(RANK, outputs, device="cpu"),
         strength=torch.ones(1, 1, device="cpu"),
+        last_lr=torch.zeros(1, 1, device="cpu"),
     )
 
 
