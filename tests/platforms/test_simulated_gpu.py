@@ -58,6 +58,17 @@ def test_a_restarted_job_does_not_find_the_old_address_of_nccl(torchrun):
     assert torchrun(2, *SCENES, "restart", restarts=1).stdout.count("ended") == 2
 
 
+def launches_of_short_steps(matrices, shapes):
+    return 6.2 * matrices + 45 * shapes
+
+
+@pytest.mark.slow
+def test_the_short_steps_of_a_llama_need_little_memory_and_no_wait(torchrun):
+    without, with_rule = map(json.loads, torchrun(1, GPU_PROGRAMS / "rescaling_costs.py").stdout.splitlines())
+    assert with_rule["waits"] == without["waits"] and with_rule["peak"] < 0.15
+    assert with_rule["launches"] - without["launches"] <= launches_of_short_steps(matrices=113, shapes=5)
+
+
 def test_what_a_step_costs(torchrun, soak):
     costs = {row["case"]: row for row in map(json.loads, torchrun(2, GPU_PROGRAMS / "costs.py").stdout.splitlines())}
     peaks = {"float32": 2.25, "GradScaler": 2.25}
@@ -72,8 +83,11 @@ def test_what_a_step_costs(torchrun, soak):
     coded = costs["compression=64"]
     assert coded["peak"] < 0.55 and coded["nccl_kernels"] == 1, coded
     assert coded["waits"] == (1 / 20 if soak else 0), coded  # only the long form has a report of the gradients' sizes
+    if soak:
+        assert costs["compression=64, rescaled"]["peak"] < 0.55
     more = {name: costs["rescaled"][name] - costs["float32"][name] for name in ("launches", "waits")}
-    assert more["launches"] <= 10 and more["waits"] <= 0.101, more
+    assert more["launches"] <= 10 + launches_of_short_steps(matrices=50, shapes=6) and more["waits"] <= 0.101, more
+    assert costs["rescaled"]["peak"] <= costs["float32"]["peak"] + 0.02
     more = {name: costs["slow_momentum"][name] - costs["rescaled"][name] for name in ("peak", "waits")}
     assert more == {"peak": pytest.approx(0.5, abs=0.02), "waits": 0}  # the allocator rounds sizes up
     assert costs["slow_momentum"]["launches"] < 100
@@ -92,7 +106,7 @@ def test_of_a_host_as_one_learner_only_the_compressed_messages_reach_host_memory
     cost = json.loads(done.stdout)
     assert cost["sent"] == pytest.approx(1 / 16, rel=0.05), cost
     assert cost["to_host"] < 1 / 8, cost  # with the rescaler's statistics, which are large beside such small tensors
-    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 600, cost
+    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 600 + launches_of_short_steps(matrices=60, shapes=1), cost
     # The rescaler and the planner each read their statistics in one of the four steps
     assert cost["waits"] + cost["polls"] <= 4.5, cost
 

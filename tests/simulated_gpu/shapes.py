@@ -14,6 +14,7 @@ class WithoutLibraries(TorchDispatchMode):
 
     def __torch_dispatch__(self, operator, types, args=(), kwargs=None):
         if operator.__name__.startswith(NEED_A_LIBRARY) and args[0].is_cuda:
+            torch.zeros((), device="cuda")  # counts as the library's launch
             return blank(operator(*blank(args, "meta"), **blank(kwargs or {}, "meta")), "cuda")
         if operator is torch.ops.aten.index.Tensor and getattr(args[1][0], "dtype", None) is torch.bool:
             return args[0].flatten(0, args[1][0].dim() - 1).clone()  # the mask has no values, so it selects all

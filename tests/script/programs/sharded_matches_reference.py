@@ -8,6 +8,7 @@ import os
 
 import pytest
 import second_moments
+import short_steps
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -19,6 +20,7 @@ from torch.distributed.checkpoint.state_dict import (
 )
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
+from torch.distributed.tensor import Shard, distribute_tensor
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 import horovod_dpsgd as dpsgd
@@ -154,6 +156,7 @@ assert max(rates) == 0.01 * max(factors[rank]) and 1 < max(map(max, factors)) < 
 optimizer.close()
 if IS_LONG:  # the small network below has shards of rows too
     second_moments.check(sharded(mesh["shard"]))
+short_steps.check(lambda i, tensor: distribute_tensor(tensor, mesh["shard"], [Shard(1 if i == 1 else 0)]))
 
 # Compressed exchanges bring the replicas together at their mean
 model = sharded(mesh["shard"])

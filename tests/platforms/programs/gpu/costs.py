@@ -6,10 +6,12 @@ Rank 0 prints a line of JSON for each case. Memory is in multiples of the weight
 import gc
 import json
 import math
+from contextlib import nullcontext
 from unittest import mock
 
 import torch
 from simulated_gpu import count
+from simulated_gpu.shapes import WithoutLibraries
 from torch import nn
 
 import horovod_dpsgd as dpsgd
@@ -77,6 +79,7 @@ CASES = {
     "rescaled": {"rescale_updates": True},
     "slow_momentum": {"rescale_updates": True, "slow_momentum": True},
     "compression=64": {"compression": 64},
+    "compression=64, rescaled": {"compression": 64, "rescale_updates": True},
 }
 torch.cuda.set_device(dpsgd.local_rank())
 # The first steps copy gigabytes to host memory to make and check an equal start. They are not measured
@@ -91,9 +94,10 @@ mock.patch(
 ).start()
 mock.patch("horovod_dpsgd.algorithms.rescaling.slow_momentum.START_STEP", 0).start()
 if not IS_LONG:
-    del CASES["bfloat16"], CASES["compressed"]
+    del CASES["bfloat16"], CASES["compressed"], CASES["compression=64, rescaled"]
 for case, arguments in CASES.items():
     gc.collect()  # or the buffers of the last case would be freed during this one
-    costs = measure(**arguments)
+    with WithoutLibraries() if arguments.get("rescale_updates") else nullcontext():
+        costs = measure(**arguments)
     if dpsgd.rank() == 0:
         print(json.dumps({"case": case} | costs))

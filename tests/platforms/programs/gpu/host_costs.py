@@ -11,6 +11,7 @@ from unittest import mock
 
 import torch
 from simulated_gpu import count
+from simulated_gpu.shapes import WithoutLibraries
 
 from horovod_dpsgd import parameters, topology
 from horovod_dpsgd.algorithms import Settings
@@ -49,7 +50,8 @@ for step in range(WARM_UP + STEPS):
     algorithm.begin_step()
     for p in model:
         p.grad = torch.empty_like(p)
-    algorithm.end_step()
+    with WithoutLibraries():
+        algorithm.end_step()
 costs = {name: (count(name) - value) / STEPS for name, value in before.items()}
 costs["polls"] = len({call.args[1] for call in completed.call_args_list}) / STEPS
 for name, nbytes in {"to_host": costs.pop("bytes_to_host"), "sent": algorithm.bytes_sent(0, True)}.items():
