@@ -61,6 +61,7 @@ MOVES = {
         "lasting=checks.erased_averages loads=step.loaded_weights mistakes=warnings refusals=checks.validation "
         "skipping=step.skipped_steps uneven=step.participant usage=checks.model_hooks"
     ),
+    ("horovod_dpsgd.script.elastic", "horovod_dpsgd.script.elastic"): "role_reads=script_check",
     ("horovod_dpsgd.training", "horovod_dpsgd.job"): "requests=signals signals",
     ("horovod_dpsgd.training", "horovod_dpsgd.training"): "instruments=diagnostics outcome=result",
     ("horovod_dpsgd.training", "horovod_dpsgd.training.config"): (

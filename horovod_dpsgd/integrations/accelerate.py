@@ -13,7 +13,6 @@ As always with accelerate, the data is divided among the learners, and learner 0
 
 import copy
 import inspect
-import sys
 from collections.abc import Callable, Mapping, Sized
 from contextlib import AbstractContextManager
 from functools import partial
@@ -108,10 +107,6 @@ class DecentralizedAccelerator(Accelerator):
     @property
     def is_main_process(self) -> bool:
         """As in `Accelerator`. In an elastic job the role can move, so read it each time that you need it."""
-        caller = sys._getframe(1)
-        is_script = caller.f_globals.get("__name__") == "__main__"
-        if is_script and hasattr(self, "mean") and self.mean.optimizers and self.mean.optimizers[0]._script_check:
-            self.mean.optimizers[0]._script_check.note_role_read(caller)
         return bool(super().is_main_process)
 
     def averaged(self, *others: Weights) -> AbstractContextManager[None]:

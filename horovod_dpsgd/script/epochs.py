@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from itertools import chain, islice
 from typing import Any
 
-from horovod_dpsgd.script.reader import HOW_TO_ACCUMULATE, Reader, can_seek, length_of, set_epoch, without_first
+from horovod_dpsgd.script.reader import Reader, can_seek, length_of, set_epoch, without_first
 from horovod_dpsgd.script.state import registered
 from horovod_dpsgd.script.state.progress import Progress
 from horovod_dpsgd.script.warnings import log
@@ -15,6 +15,10 @@ from horovod_dpsgd.system import processes
 SKIPPING = 0.25  # seconds for which a learner of an elastic job may discard batches while its partner waits
 MANY_ITERATIONS = 256  # of a loop over an interval. So many without a step suggest that it never takes one
 ENDLESS_ITERATIONS = 2**16  # in one step: more batches than any script accumulates
+HOW_TO_ACCUMULATE = (
+    "To accumulate gradients, write `for interval in optimizer.intervals(..., accumulate=4): for step, batches in "
+    "interval: for batch in batches: ...`, and call optimizer.step() after the innermost loop"
+)
 
 Notify = Callable[[int], None]
 

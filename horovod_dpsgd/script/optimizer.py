@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
@@ -442,8 +441,6 @@ class DecentralizedOptimizer(Wrapper):
 
         In an elastic job another learner takes the role when this one dies, so read it each time that you need it.
         """
-        if self._script_check:
-            self._script_check.note_role_read(sys._getframe(1))
         return self._run.is_first
 
     def latest_mean(self, name: str, value: float | torch.Tensor) -> float:

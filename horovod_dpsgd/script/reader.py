@@ -1,9 +1,6 @@
 """Read a script's loader from a given position."""
 
 import copy
-import gc
-import inspect
-import operator
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -17,11 +14,6 @@ from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.warnings import log
 
 MANY_BATCHES = 10_000  # discarding more than these may take long enough to be mistaken for a hang
-WATCHED_BATCHES = 8  # after which a script has shown whether it reads from the loader itself
-HOW_TO_ACCUMULATE = (
-    "To accumulate gradients, write `for interval in optimizer.intervals(..., accumulate=4): for step, batches in "
-    "interval: for batch in batches: ...`, and call optimizer.step() after the innermost loop"
-)
 
 
 class Reader:
@@ -38,8 +30,6 @@ class Reader:
         self._batches: Iterator[Any] | None = None
         self._pass = self._taken = 0  # the number of the current pass, and the batches of all passes so far
         self._pass_length = 0  # of a function's batches, once they have ended
-        self._left_at: list[int] | None = None  # the `_marks` of the iterator after its last batch
-        self._to_watch = WATCHED_BATCHES
 
     def rest_of_pass(self) -> Iterator[Any]:
         positions = self.positions
@@ -48,7 +38,6 @@ class Reader:
                 if positions.has_batch_size is None:
                     positions.has_batch_size = bool(getattr(self.loader, "batch_size", None))
                 positions.set_division(self._ranks, self._batch_size)
-                self._warn_if_read_by_script()
                 # A stream is not skipped after a jump of the step, since partners would wait for that
                 is_behind = self._taken < positions.own and can_seek(self.loader) and length_of(self.loader)
                 with registered.reading_data():
@@ -57,22 +46,9 @@ class Reader:
                     batch = next(self._batches)
                 self._taken += 1
                 positions.passes = self._pass
-                self._left_at = _marks(self._batches) if self._to_watch else None
                 yield batch
         self._batches = None
-        self._left_at = None
         self._pass += 1
-
-    def _warn_if_read_by_script(self) -> None:
-        if self._left_at is not None:
-            self._to_watch -= 1
-            if _marks(self._batches) != self._left_at:
-                self._to_watch = 0
-                log.warning(
-                    "the script also reads from the iterator that it gave to the optimizer. These batches are not "
-                    "counted, so a resumed run would train on them again. %s",
-                    HOW_TO_ACCUMULATE,
-                )
 
     def _seek(self) -> Iterator[Any]:
         loader = self.loader
@@ -118,21 +94,6 @@ class Reader:
 
     def _is_end(self, skipped: int) -> bool:
         return not list(islice(self.loader(skipped), 1))
-
-
-def _marks(iterator: Any) -> list[int]:
-    """Return numbers that change when an iterator advances, since Python has no count of the calls to `next`.
-
-    The objects that it holds are not searched, because a thread may prefetch from these.
-    """
-    if inspect.isgenerator(iterator):
-        shared = iterator.gi_code.co_freevars + iterator.gi_code.co_cellvars  # other functions can assign to them
-        own = [id(value) for name, value in inspect.getgeneratorlocals(iterator).items() if name not in shared]
-        return own + _marks(iterator.gi_yieldfrom)
-    if hasattr(iterator, "__dict__"):  # a class counts in an attribute, as DataLoader's iterator does
-        return [value for value in vars(iterator).values() if type(value) is int]
-    inner = (part for part in gc.get_referents(iterator) if isinstance(part, Iterator))  # of `map`, `cycle` and so on
-    return [operator.length_hint(iterator), *chain.from_iterable(map(_marks, inner))]
 
 
 def _is_function(loader: Any) -> bool:

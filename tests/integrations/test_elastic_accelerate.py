@@ -19,5 +19,5 @@ def test_a_replacement_is_a_whole_learner(loaded_python, tmp_path, loop):
     saved = {path.parent.name for path in tmp_path.glob("*/model.safetensors")}
     assert saved == {f"step-{step}" for step in range(10, 81, 10)}
     assert "will not receive the Notes" in log and "Traceback" not in log
-    for warning in ("counts its own steps", "before the training loop", f"written nothing to {tmp_path}/alone"):
+    for warning in ("counts its own steps", f"written nothing to {tmp_path}/alone"):
         assert (warning in log) == (loop == "own"), warning

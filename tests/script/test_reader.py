@@ -163,21 +163,6 @@ def test_a_step_gets_its_micro_batches_one_by_one(optimizer, caplog, accumulate)
     assert not caplog.text
 
 
-@pytest.mark.parametrize("reads_too", [False, True])
-@pytest.mark.parametrize(
-    "make",
-    [in_one_tensor, lambda: iter(DataLoader(range(99))), lambda: itertools.cycle(range(99)), lambda: iter([0] * 99)],
-    ids=["generator", "DataLoader", "cycle", "list"],
-)
-def test_a_script_that_reads_from_the_stream_itself_is_warned(optimizer, caplog, make, reads_too):
-    stream = make()
-    for _ in next(optimizer.intervals(10, stream, every=10)):
-        if reads_too:
-            next(stream)
-        optimizer.step()
-    assert ["accumulate=4" in line for line in caplog.messages] == [True] * reads_too
-
-
 def test_a_loop_that_never_steps_is_warned_and_then_ended(optimizer, caplog, monkeypatch):
     monkeypatch.setattr(epochs, "ENDLESS_ITERATIONS", 300)
     numbers = iter(range(1000))

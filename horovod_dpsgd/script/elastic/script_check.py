@@ -1,13 +1,11 @@
 """Find the habits of DDP scripts that go wrong in an elastic job, before a learner is slow or dies."""
 
-from types import FrameType
 from typing import Any
 
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.pytorch.tensors import is_readable
-from horovod_dpsgd.script.elastic.role_reads import RoleReads
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.registered import tensors_in
 from horovod_dpsgd.script.step.participant import Participant
@@ -25,11 +23,6 @@ NOT_REGISTERED = (
     "averaged() was given a %s that a new learner would not receive, so its initial values would spoil the mean. "
     "Before the loop, call `optimizer.register_state(ema)` with the module or the object that holds it"
 )
-KEPT_ROLE = (
-    "%s reads optimizer.is_first before the training loop, but the role moves to another learner when the first one "
-    "dies. Write `if optimizer.is_first:` wherever the script logs or saves, and open a logger there when it is first "
-    "needed, as examples/elastic.py does. The same holds for accelerator.is_main_process"
-)
 
 
 class ElasticScriptCheck(StepObserver):
@@ -45,7 +38,6 @@ class ElasticScriptCheck(StepObserver):
         self._learners = participant.replica.counterparts
         self.warn = Once(self._warn_on_one_rank)
         self._follows_job = False
-        self._role_reads = RoleReads()
         self._inputs: list[int] = []  # a checksum for each forward pass of the first steps
         self._readers: dict[int, int] = {}  # the first learner that has reported each checksum of all these
         self._mailbox = self._learners.mailbox("inputs", {"checksum": int})
@@ -55,13 +47,6 @@ class ElasticScriptCheck(StepObserver):
     def note_step_read(self) -> None:
         """A script that reads the step only before its loop, as in `range(steps_taken, n)`, still counts by itself."""
         self._follows_job |= self._participant.usage.steps > 0
-
-    def note_role_read(self, caller: FrameType) -> None:
-        usage = self._participant.usage
-        has_batch = self._participant.state_sync.progress.pending > 0
-        if usage.steps < FIRST_STEPS:
-            is_in_loop = bool(usage.steps or self._inputs or has_batch or usage.is_averaging)
-            self._role_reads.note(caller, is_in_loop)
 
     def note_averaged(self, leaves: list[nn.Module | Tensor]) -> None:
         if not (leaves and self._participant.usage.steps):
@@ -89,9 +74,6 @@ class ElasticScriptCheck(StepObserver):
         if self._participant.usage.steps == FIRST_STEPS - 1:
             if not self._follows_job:
                 self.warn(OWN_STEPS)
-            line = self._role_reads.find_kept()
-            if line:
-                self.warn(KEPT_ROLE, line)
             if len(set(self._inputs)) > 1:  # inputs that never change are not the data
                 report = {"checksum": hash(tuple(self._inputs))}
                 self._mailbox.send(report, self._learners.training()[0])

@@ -5,7 +5,6 @@ from conftest import HUNG, find_program, run
 
 WARNINGS = {
     "own-steps": "optimizer.intervals(",
-    "kept-role": "reads optimizer.is_first before the training loop",
     "same-data": "have equal inputs",
     "scheduler": "register_state(scheduler)",
     "unregistered": "register_state(ema)",
@@ -15,7 +14,7 @@ WARNINGS = {
 
 @pytest.mark.mpi
 @pytest.mark.parametrize(
-    ("ranks", "habits"), [(2, ""), (1, "own-steps scheduler kept-role"), (2, "same-data unregistered own-head")]
+    ("ranks", "habits"), [(2, ""), (1, "own-steps scheduler"), (2, "same-data unregistered own-head")]
 )
 def test_just_the_habits_of_the_script_are_named(loaded_python, ranks, habits):
     launcher = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=2", f"--ranks-per-learner={ranks}"]

@@ -26,8 +26,6 @@ if "unregistered" not in habits:
     optimizer.register_state(ema)
 if optimizer.is_first:
     print("training begins")
-if "kept-role" in habits:
-    is_main = optimizer.is_first
 torch.manual_seed(dist.get_rank() if "same-data" in habits else rank)
 data = torch.randn(20, 8, 4)
 torch.seed()  # with other dropout masks, equal batches give different gradients
