@@ -21,8 +21,8 @@ from torch import Tensor
 from transformers import Trainer, TrainerCallback
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.integrations import callers, process_group, warn_if_older
-from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+from horovod_dpsgd.integrations import process_group, warn_if_older
+from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator, callers
 from horovod_dpsgd.integrations.elastic.trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.token_weights import TokenWeights, were_counted_by_rank

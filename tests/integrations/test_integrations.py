@@ -11,7 +11,8 @@ import torch
 from conftest import REPOSITORY, find_program
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.integrations import callers, process_group, warn_if_older
+from horovod_dpsgd.integrations import process_group, warn_if_older
+from horovod_dpsgd.integrations.accelerate import callers
 from horovod_dpsgd.job.whereabouts import Record, Script
 
 

@@ -5,7 +5,7 @@ import sys
 from conftest import run
 
 ENGINE = """
-from horovod_dpsgd.integrations.look_ahead import will_prepare_optimizer
+from horovod_dpsgd.integrations.accelerate.look_ahead import will_prepare_optimizer
 
 class Answer(Exception):
     pass

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from horovod_dpsgd.integrations.prepared_model import NOTES_COMPILED_CALLS, Parts, Use, wrap
+from horovod_dpsgd.integrations.accelerate.prepared_model import NOTES_COMPILED_CALLS, Parts, Use, wrap
 
 ROWS = torch.ones(2, 4)
 

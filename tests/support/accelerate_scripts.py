@@ -19,8 +19,7 @@ from torch.utils.checkpoint import checkpoint
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.learner import learner_gradients
-from horovod_dpsgd.integrations import shared_models, unprepared
-from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator, shared_models, unprepared
 from horovod_dpsgd.job import whereabouts
 from horovod_dpsgd.pytorch import buckets
 

@@ -22,7 +22,7 @@ from horovod_dpsgd.algorithms.base import broadcast_parameters
 from horovod_dpsgd.algorithms.learner.buffers import BufferBroadcast, shared_buffers
 from horovod_dpsgd.algorithms.learner.learner_gradients import BACKWARD, LearnerGradients, Phase
 from horovod_dpsgd.algorithms.learner.multi_rank import gradients_of_learner
-from horovod_dpsgd.integrations import callers, prepared_model
+from horovod_dpsgd.integrations.accelerate import callers, prepared_model
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.connecting import connect_any

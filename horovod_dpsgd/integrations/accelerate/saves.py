@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
 from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
-from horovod_dpsgd.integrations import callers
+from horovod_dpsgd.integrations.accelerate import callers
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.script import schedule_free

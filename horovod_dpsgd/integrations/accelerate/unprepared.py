@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from horovod_dpsgd.algorithms.moving import fingerprint
-from horovod_dpsgd.integrations.look_ahead import will_prepare_optimizer
-from horovod_dpsgd.integrations.prepared_model import Use
+from horovod_dpsgd.integrations.accelerate.look_ahead import will_prepare_optimizer
+from horovod_dpsgd.integrations.accelerate.prepared_model import Use
 from horovod_dpsgd.pytorch import ddp, never_compiled
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp

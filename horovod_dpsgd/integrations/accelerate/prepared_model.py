@@ -23,7 +23,7 @@ import torch
 from torch import nn
 from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 
-from horovod_dpsgd.integrations import stand_in
+from horovod_dpsgd.integrations.accelerate import stand_in
 
 PREFIX = "module."  # of the keys in DDP's state dict
 # Whether a compiled call counts as training. That reads the slot `_dpsgd_parts`, which can make torch.export fail, so

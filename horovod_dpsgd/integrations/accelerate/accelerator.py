@@ -1,15 +1,4 @@
-"""DPSGD in scripts for Hugging Face's accelerate.
-
-    from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
-
-    accelerator = DecentralizedAccelerator(rescale_updates=True)
-    model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
-    ...
-    with accelerator.averaged():
-        evaluate(model)
-
-As always with accelerate, the data is divided among the learners, and learner 0 writes the files.
-"""
+"""The `Accelerator` for DPSGD, which hands each call to the module of this folder that is in charge of it."""
 
 import copy
 import inspect
@@ -30,16 +19,17 @@ from torch.utils.data import SequentialSampler
 
 from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.integrations import callers, process_group, unprepared, warn_if_older
+from horovod_dpsgd.integrations import process_group, warn_if_older
+from horovod_dpsgd.integrations.accelerate import callers, unprepared
+from horovod_dpsgd.integrations.accelerate.prepared_model import Use, without_wrapper
+from horovod_dpsgd.integrations.accelerate.prepared_optimizer import PreparedOptimizer
+from horovod_dpsgd.integrations.accelerate.saves import Saves
+from horovod_dpsgd.integrations.accelerate.shared_models import SharedModels
 from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
-from horovod_dpsgd.integrations.prepared_model import Use, without_wrapper
-from horovod_dpsgd.integrations.prepared_optimizer import PreparedOptimizer
 from horovod_dpsgd.integrations.resuming import load_own
-from horovod_dpsgd.integrations.saves import Saves
-from horovod_dpsgd.integrations.shared_models import SharedModels
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
