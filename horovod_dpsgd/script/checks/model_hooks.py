@@ -41,7 +41,7 @@ class ModelUsage:
         self.on_inputs: Callable[[object], None] = lambda _inputs: None  # gets those of each training pass
         self._algorithm = algorithm
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
-        self._has_trained = self._has_averaged = self._has_ended = self.is_averaging = False
+        self._has_trained = self._has_averaged = self._has_ended = False
         weights_differ = algorithm.replica.counterparts.size > 1 and algorithm.topology is not None
         self.may_warn = algorithm.learners.rank == 0 and weights_differ
         self._handles: list[RemovableHandle] = []
@@ -76,13 +76,10 @@ class ModelUsage:
         """Inside the block the model holds the mean. It has no hooks then, which torch.jit.script would refuse."""
         self._has_averaged = True
         had_hooks = bool(self._handles)
-        was_averaging = self.is_averaging
-        self.is_averaging = True
         self._remove_hooks()
         try:
             yield
         finally:
-            self.is_averaging = was_averaging
             if had_hooks and not self._has_ended:
                 self._add_hooks()
 
