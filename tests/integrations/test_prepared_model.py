@@ -33,6 +33,12 @@ def test_a_script_that_asks_for_module_expects_no_prefix(outer):
     assert type(model.state_dict()) is OrderedDict
 
 
+def test_module_is_found_in_a_function_with_many_names():
+    names = ", ".join(f"name_{number}" for number in range(300))
+    module = nn.Linear(4, 4)
+    assert eval(f"({names}) if model is None else model.module", {"model": prepared(module)}) is module
+
+
 def test_a_copy_of_a_compiled_model_has_the_same_keys():
     model = torch.compile(prepared(), backend="eager")
     copied = copy.deepcopy(model)
