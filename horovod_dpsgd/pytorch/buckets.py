@@ -5,7 +5,8 @@ on some rank. Here they are armed when the loss is known, and only if its graph 
 """
 
 import inspect
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 import torch
@@ -67,6 +68,7 @@ class Buckets:
         self._options = options
         self._ddp: DistributedDataParallel | None = None
         self._accumulators: list[Node] = []  # a parameter gets another one when it is cast
+        self._unused = nn.Parameter()  # see `_make_ddp`
         self.parameters: Sequence[Tensor] = []
         self.communication_hook: tuple[Any, Any] | None = None
 
@@ -79,11 +81,19 @@ class Buckets:
         is_sparse = any(vars(each).get("sparse") is True for each in self._module.modules())  # also if it is compiled
         return IS_SUPPORTED and are_plain and not is_sparse and nodes.issuperset(_accumulators(trainable))
 
-    def arm(self, loss: Tensor) -> None:
-        """Let the next backward pass, which must be that of `loss`, average the gradients. All ranks must call it."""
+    @contextmanager
+    def armed(self, loss: Tensor) -> Iterator[None]:
+        """The block runs the backward pass of `loss`, which averages the gradients. All ranks must enter it."""
         if self._ddp is None:
             self._ddp = self._make_ddp()
+            self._touch_unused()
         private(self._ddp.reducer, "prepare_for_backward", ddp.REGROUP)([loss])
+        yield
+        self._touch_unused()  # only after a whole pass: DDP would take it for a part of one that has failed
+
+    def _touch_unused(self) -> None:
+        """Give it a gradient between passes. Else the host would wait for the GPU, to learn if another rank has one."""
+        self._unused.backward(self._unused.detach())
 
     def _trainable(self) -> list[nn.Parameter]:
         ignored = ddp.ignored(self._module)
@@ -94,8 +104,8 @@ class Buckets:
         self._accumulators = _accumulators(self.parameters)
         # Without `find_unused_parameters` DDP reorders its buckets after one step, so a resumed run would round
         # differently. With it DDP warns, unless it finds one
-        unused = nn.Parameter(torch.zeros(1, dtype=self.parameters[0].dtype, device=self.parameters[0].device))
-        held = nn.ParameterList([unused, *self.parameters])
+        self._unused = nn.Parameter(torch.zeros(1, dtype=self.parameters[0].dtype, device=self.parameters[0].device))
+        held = nn.ParameterList([self._unused, *self.parameters])
         made = DistributedDataParallel(
             held, process_group=self._group, find_unused_parameters=True, init_sync=False, **self._options
         )

@@ -244,7 +244,7 @@ class SharedModels:
                 stack.enter_context(buffers.after_backward())
             chosen = _choose_buckets(own, loss) if is_plain and not devices.is_capturing() else []
             for buckets in chosen:
-                buckets.arm(loss)
+                stack.enter_context(buckets.armed(loss))
             if chosen:
                 stack.enter_context(own[0].gradients.left_to_ddp(p for each in chosen for p in each.parameters))
             yield

@@ -17,6 +17,7 @@ from torch import nn
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import algorithms
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.buckets import Buckets
 from tests.support.forms import IS_LONG
 
 WIDTH, WARM_UP, STEPS = 768, 4, 20 if IS_LONG else 10
@@ -71,6 +72,19 @@ def measure(dtype: torch.dtype = torch.float32, is_scaled: bool = False, **optio
     return {name: round(value, 3) for name, value in costs.items()}
 
 
+def waits_with_buckets() -> int:
+    """Return the host's waits in the later backward passes of a model that accelerate has prepared."""
+    model = Weights([torch.empty(WIDTH, device="cuda")])
+    buckets = Buckets(model, torch.distributed.group.WORLD, {})
+    waits = []
+    for _ in range(3):
+        loss = model[0].sum()
+        with buckets.armed(loss):
+            loss.backward()
+        waits.append(count("waits"))
+    return waits[-1] - waits[0]
+
+
 CASES = {
     "float32": {},
     "GradScaler": {"is_scaled": True},
@@ -101,3 +115,4 @@ for case, arguments in CASES.items():
         costs = measure(**arguments)
     if dpsgd.rank() == 0:
         print(json.dumps({"case": case} | costs))
+assert waits_with_buckets() == 0
