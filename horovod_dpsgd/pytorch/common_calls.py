@@ -1,4 +1,4 @@
-"""Count the calls in the default process group that all ranks make, so that ranks can compare how far they have come.
+"""Count the calls in a process group that all its ranks make, so that ranks can compare how far they have come.
 
 A group's sequence number alone does not do that. Gloo's also counts each message between two ranks, including those of
 which `monitored_barrier` consists, and NCCL's counts `batch_isend_irecv` in some releases. PyTorch keeps no other
@@ -21,44 +21,50 @@ COUNTS_AS = {"send": 0, "recv": 0, "recv_anysource": 0, "_start_coalescing": 0, 
 
 
 class _Count:
-    """The calls of all ranks in one default process group."""
+    """The calls of all ranks in one process group. Its methods take the group, which it must not keep alive."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal handler may ask too
         self._surplus = 0  # of the sequence number
         self._open_calls = 0
         self._held = 0  # the count during these, which raise the sequence number at any time
 
-    def read(self) -> int:
+    def read(self, group: distributed.ProcessGroup) -> int:
         with self._lock:
-            return self._read()
+            return self._held if self._open_calls else process_groups.sequence_number(group) - self._surplus
 
-    def _read(self) -> int:
-        return self._held if self._open_calls else process_groups.collectives_of_all_ranks() - self._surplus
-
-    def restart(self) -> None:
-        self._surplus = process_groups.collectives_of_all_ranks()
+    def restart(self, group: distributed.ProcessGroup) -> None:
+        self._surplus = process_groups.sequence_number(group)
 
     @contextmanager
-    def counting_as(self, calls: int) -> Iterator[None]:
+    def counting_as(self, group: distributed.ProcessGroup, calls: int) -> Iterator[None]:
         with self._lock:
-            self._held = self._read() + calls
+            self._held = self.read(group) + calls
             self._open_calls += 1
         try:
             yield
         finally:
             with self._lock:
                 self._open_calls -= 1
-                self._surplus = process_groups.collectives_of_all_ranks() - self._held
+                self._surplus = process_groups.sequence_number(group) - self._held
 
 
-_counts = WeakKeyDictionary[distributed.ProcessGroup, _Count]()  # a script may make one default group after another
+_counts = WeakKeyDictionary[distributed.ProcessGroup, _Count]()
+
+
+def _count(group: distributed.ProcessGroup) -> _Count:
+    return _counts.setdefault(group, _Count())
 
 
 def so_far() -> int:
-    """Return the count. Without `start` it is the sequence number. Any thread may ask."""
+    """Return the count of the default group. Without `start` it is the sequence number. Any thread may ask."""
     world = process_groups.world()
-    return 0 if world is None else _counts.setdefault(world, _Count()).read()
+    return 0 if world is None else _count(world).read(world)
+
+
+def by_group() -> dict[str, int]:
+    """Like `so_far`, for each group that this rank is in. A group has the same name on all its ranks."""
+    return {group.group_name: _count(group).read(group) for group in process_groups.script_groups()}
 
 
 @cache
@@ -67,17 +73,16 @@ def start() -> None:
     for name, calls in COUNTS_AS.items():
         method = private(distributed.ProcessGroup, name, "find out which ranks make a call")
         setattr(distributed.ProcessGroup, name, _counted(method, calls))
-    world = process_groups.world()
-    if world is not None:  # the sequence numbers may differ already
-        _counts.setdefault(world, _Count()).restart()
+    for group in process_groups.script_groups():  # the sequence numbers may differ already
+        _count(group).restart(group)
 
 
 def _counted(method: Callable[..., Any], calls: int) -> Callable[..., Any]:
     @wraps(method)
     def counted(group: distributed.ProcessGroup, *args: Any, **kwargs: Any) -> Any:
-        if group is not process_groups.world():
+        if group not in process_groups.script_groups():
             return method(group, *args, **kwargs)
-        with _counts.setdefault(group, _Count()).counting_as(calls):
+        with _count(group).counting_as(group, calls):
             return method(group, *args, **kwargs)
 
     return counted

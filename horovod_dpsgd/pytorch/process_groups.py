@@ -96,9 +96,16 @@ def use_in_memory_store_for_one_rank() -> None:
 
 def default_timeout() -> timedelta | None:
     """Return the timeout that the script has given its default process group. A subgroup does not inherit it."""
-    world: Any = distributed.group.WORLD
-    backends = (world._get_backend(device) for device in private(world, "_device_types", "find a group's timeout"))
+    backends = _backends(distributed.group.WORLD)
     return max((backend.options._timeout for backend in backends if hasattr(backend, "options")), default=None)
+
+
+def set_default_timeout(timeout: timedelta) -> None:
+    """Change the timeout of the default process group. In older releases, such as 2.4, gloo keeps its first one."""
+    name = "set_timeout" if hasattr(distributed_c10d, "set_timeout") else "_set_pg_timeout"
+    private(distributed_c10d, name, "pass on the script's timeout")(timeout)
+    store = default_store()  # where NCCL waits in its first call. This library uses it too, and may need longer
+    store.set_timeout(max(timeout, store.timeout))
 
 
 def forget_addresses() -> None:
@@ -108,7 +115,7 @@ def forget_addresses() -> None:
     the old addresses there, and fail to connect (pytorch/pytorch#135712).
     """
     if distributed.is_torchelastic_launched() and not os.environ.get("TORCH_GLOO_LAZY_INIT"):  # that reads them later
-        for group, (_, store) in _script_groups().items():
+        for group, (_, store) in script_groups().items():
             for device in ("cpu", "cuda"):
                 store.delete_key(f"{device}//0/{group.rank()}")
             if group.rank() == 0:  # NCCL has one address for a group. Its key has changed with PyTorch 2.16
@@ -116,7 +123,7 @@ def forget_addresses() -> None:
                 store.delete_key("cuda//0/nccl_storekey_0")
 
 
-def _script_groups() -> dict[distributed.ProcessGroup, tuple[str, distributed.Store]]:
+def script_groups() -> dict[distributed.ProcessGroup, tuple[str, distributed.Store]]:
     """Return the script's process groups that have a store, with the name of the backend and the store of each."""
     groups = dict(private(distributed_c10d, "_world", "find the script's process groups").pg_map)
     return {group: (name, store) for group, (name, store) in groups.items() if name not in ("mpi", "fake")}
@@ -124,22 +131,27 @@ def _script_groups() -> dict[distributed.ProcessGroup, tuple[str, distributed.St
 
 def collectives_so_far() -> int:
     """Return a number that grows with each collective call in a process group of the script, by any thread."""
-    purpose = "notice optimizers that work over ranks"
-    return sum(private(group, "_get_sequence_number_for_group", purpose)() for group in _script_groups())
+    return sum(map(sequence_number, script_groups()))
 
 
 def world() -> distributed.ProcessGroup | None:
     """Return the default process group, if there is one that counts its calls. `group.WORLD` might make one."""
     group = private(distributed_c10d, "_world", "find the script's process groups").default_pg
-    return group if group in _script_groups() else None
+    return group if group in script_groups() else None
 
 
-def collectives_of_all_ranks() -> int:
-    """Return the number of calls that the script has begun in the default process group. Any thread may ask."""
-    group = world()
-    if group is None:
-        return 0
-    return int(private(group, "_get_sequence_number_for_group", "keep learners in step when one skips an update")())
+def sequence_number(group: distributed.ProcessGroup) -> int:
+    """Return the number of calls that this process has begun in one of `script_groups`. Any thread may ask.
+
+    The group's own number is that of one backend. With "cpu:gloo,cuda:nccl" it lacks all calls with objects.
+    """
+    purpose = "compare how far the ranks have come"
+    return sum(private(backend, "_get_sequence_number_for_group", purpose)() for backend in _backends(group))
+
+
+def _backends(group: Any) -> set[Any]:
+    """Several devices may have the same one."""
+    return {group._get_backend(device) for device in private(group, "_device_types", "find a group's backends")}
 
 
 class LargestMessage(TorchDispatchMode):

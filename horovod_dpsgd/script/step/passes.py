@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from horovod_dpsgd.job.whereabouts import Whereabouts
-from horovod_dpsgd.pytorch import hooks, process_groups, tensors
+from horovod_dpsgd.pytorch import common_calls, hooks, tensors
 from horovod_dpsgd.script.step.step_reports import Position
 
 RECENT = 8  # steps from which the usual counts are taken
@@ -26,7 +26,7 @@ class StepCounts(NamedTuple):
 
 
 class PassCounter:
-    """Follows the backward passes by a hook on one of the optimizer's parameters.
+    """Follows the backward passes by a hook on one of the optimizer's parameters. All ranks must create one together.
 
     Attributes:
         is_paused: Whether passes are ignored, as inside `averaged()`.
@@ -35,6 +35,7 @@ class PassCounter:
     """
 
     def __init__(self, parameters: Callable[[], Iterable[Tensor]], whereabouts: Whereabouts) -> None:
+        common_calls.start()
         self._parameters = parameters
         self._whereabouts = whereabouts
         self._watched: Tensor | None = None
@@ -62,7 +63,7 @@ class PassCounter:
 
     def collectives(self) -> int:
         """Return the number of collective calls so far, of this library and of `torch.distributed`."""
-        return self._whereabouts.collectives + process_groups.collectives_of_all_ranks()
+        return self._whereabouts.collectives + common_calls.so_far()
 
     def position(self) -> Position:
         return Position(self.collectives(), self._ddp_passes, self._rejections)

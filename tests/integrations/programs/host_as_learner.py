@@ -107,6 +107,24 @@ def ddp(options, folder, resumes, accumulates=True, **arguments):
     return final_state(model, optimizer, options)
 
 
+def check_a_message_after_unused_gradients_is_no_skip():
+    """Each rank is a learner. It must be the first check, since learners of several ranks correct the count too."""
+    model = Centered()
+    optimizer = dpsgd.DecentralizedOptimizer(adamw(model), model)
+    for step in range(4):
+        first, second = batches(step)
+        if (step, RANK) == (3, 0):  # as for a saliency map, which rank 1 stores
+            model(first).backward()
+            distributed.send(first, 1)
+        if (step, RANK) == (3, 1):
+            distributed.recv(first, 0)
+        optimizer.zero_grad()
+        model(second).backward()
+        optimizer.step()
+        assert optimizer.steps_taken == step + 1
+    optimizer.close()
+
+
 def evaluate_the_mean(optimizer):
     with optimizer.averaged():
         pass
@@ -643,6 +661,8 @@ if KIND == "horovod":
     hvd.init()
 else:
     distributed.init_process_group("gloo")
+if (KIND, HOSTS) == ("ddp", 2):
+    check_a_message_after_unused_gradients_is_no_skip()
 if (KIND, HOSTS) == ("accelerate", 1):  # before any script saves on the main process alone
     accelerate_scripts.check_a_checkpoint_is_complete_when_save_state_returns(OPTIONS, Path("complete"))
 for number, script in enumerate(SCRIPTS[KIND] if IS_LONG or HOSTS == 1 else SCRIPTS[KIND][:1]):

@@ -21,7 +21,7 @@ from horovod_dpsgd.gossip.async_pairs.pending import PendingWeights
 from horovod_dpsgd.gossip.codecs.codec import CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.groups.nccl import NcclGroup
-from horovod_dpsgd.pytorch import process_groups
+from horovod_dpsgd.pytorch import common_calls, process_groups
 from tests.script.programs import second_moments, short_steps
 from tests.support.forms import IS_LONG
 
@@ -147,12 +147,12 @@ def hosts() -> None:
     wanted = expected(size=2, batch=lambda step, k: sum(batch(step, ranks * k + r) for r in range(ranks)) / ranks)
     for around in (nn.parallel.DistributedDataParallel, lambda model: model):
         model = around(inner := Product().cuda())
-        optimizer, of_all_ranks = wrap(model, ranks_per_learner="host"), process_groups.collectives_of_all_ranks()
+        optimizer, of_all_ranks = wrap(model, ranks_per_learner="host"), common_calls.so_far()
         with mock.patch.object(process_groups, "swap", wraps=process_groups.swap) as swap:
             train(model, optimizer, lambda step, _, swap=swap: step or swap.reset_mock())  # leave the start out
         sent = sum(dpsgd.init().gather_on_node(sum(call.args[1].nbytes for call in swap.call_args_list)))
         assert 1 <= sent / (STEPS - 1) / sum(p.nbytes for p in inner.parameters()) <= 1.05, sent
-        assert process_groups.collectives_of_all_ranks() == of_all_ranks
+        assert common_calls.so_far() == of_all_ranks
         optimizer.join()
         with optimizer.averaged():
             check(inner.first, wanted.mean(0))
