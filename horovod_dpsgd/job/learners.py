@@ -17,7 +17,7 @@ from horovod_dpsgd.job.groups import Done, Group, Mailbox
 from horovod_dpsgd.job.groups.group import packed, unpacked
 from horovod_dpsgd.job.placement import Placement, are_hosts_equal
 from horovod_dpsgd.job.waiting import CallError, PeerLost, wait_until
-from horovod_dpsgd.job.whereabouts import Whereabouts
+from horovod_dpsgd.job.whereabouts import SAME_CALLS, Whereabouts
 from horovod_dpsgd.pytorch import timeline
 
 if TYPE_CHECKING:
@@ -160,7 +160,7 @@ class Learners(Placement):
         try:
             self.whereabouts.wait_for(poll, describe, self.stall_timeout)
         except PeerLost as error:
-            raise RuntimeError(self.whereabouts.with_skips(str(self.group.lost(error)))) from error
+            raise RuntimeError(self.whereabouts.with_causes(str(self.group.lost(error)))) from error
         except RuntimeError as error:  # of many kinds and places, which know nothing of skips
             self.whereabouts.explain(error)
             raise
@@ -196,8 +196,8 @@ class Learners(Placement):
         places = dict(enumerate(calls))
         if len(set(calls)) == 1:  # the same call, with different arguments
             places = {rank: f"{call}, for {what}" for rank, what in enumerate(whats)}
-        line = f"{self.whereabouts.describe_calls(places)}: all ranks must make the same calls, in the same order"
-        return self.whereabouts.with_skips(line, records)
+        line = f"{self.whereabouts.describe_calls(places)}: {SAME_CALLS}"
+        return self.whereabouts.with_causes(line, records)
 
     def barrier(self, what: str = "a barrier") -> None:
         """Wait until all ranks have reached this call.

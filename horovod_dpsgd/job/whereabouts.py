@@ -1,4 +1,4 @@
-"""Tell the other ranks where this one is in its script, so that messages can say why a job cannot go on.
+"""Tell the other ranks where this one is in its script, for messages, and to learn who takes part in a call.
 
 Ranks that wait for some seconds send small messages, also between hosts, and the others answer. Shorter waits cost
 nothing.
@@ -6,6 +6,7 @@ nothing.
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -17,6 +18,7 @@ from horovod_dpsgd.job.groups import Mailbox
 from horovod_dpsgd.job.keepalive import KeepAlive
 from horovod_dpsgd.job.transfers import TransferWatch
 from horovod_dpsgd.job.waiting import UNEQUAL, CallError, StallError, log, wait_until
+from horovod_dpsgd.pytorch import common_calls
 from horovod_dpsgd.system import tcp
 
 TELL_AFTER = 5.0  # seconds of waiting: half the time until the first warning
@@ -29,6 +31,7 @@ HOW_TO_SKIP = (
     "Call optimizer.step() on every rank, for every batch. To leave out an update, precede it with "
     "`for p in model.parameters(): p.grad = None`"
 )
+SAME_CALLS = "all ranks must make the same calls, in the same order"
 NETWORK_AS_CAUSE = "The network between the hosts is a possible cause"
 
 
@@ -82,6 +85,18 @@ class Record(NamedTuple):
     mean_at: int = -1
 
 
+class Busy(NamedTuple):
+    """The notice of a rank that may take any time.
+
+    Attributes:
+        reason: A sentence for messages.
+        calls: Its `common_calls.by_group`. It is not busy for a rank that has yet to begin one of these calls.
+    """
+
+    reason: str
+    calls: dict[str, int]
+
+
 class Whereabouts:
     """Where the ranks are, as far as this one knows.
 
@@ -96,7 +111,9 @@ class Whereabouts:
         inspect_script: Returns what is known about the script. Any thread may call it.
         stall_hint: Returns a sentence on where else the script may be waiting, or None.
         keepalive: Knows which hosts do not answer.
-        noted_skip: This process's last skip. It and the three before are used only on `of_job`.
+        busy_at: The time of the last notice from a rank that is busy.
+        suspicion: A sentence on what the script may have done wrong, for all later errors, or "".
+        noted_skip: This process's last skip. It and the five before are used only on `of_job`.
     """
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
@@ -108,13 +125,15 @@ class Whereabouts:
         self.inspect_script: Callable[[], Script] = Script
         self.stall_hint: Callable[[], str | None] = lambda: None
         self.keepalive = KeepAlive({})
+        self.busy_at = 0.0
+        self.suspicion = ""
         self.noted_skip: Skip | None = None
         self._mailbox = mailbox
         self._hosts = hosts
         self._lock = threading.RLock()  # for the mailbox
-        # The last message of a busy rank
-        self._busy_at = 0.0
-        self._busy_notice = ""
+        # The last notice, and its time. Unlike `busy_at`, they may be from a rank that is blocked
+        self._notice = ""
+        self._notice_at = 0.0
         self._calls: list[str] = []  # the calls that this rank is in, the outermost first
         self._waits_in = ""
         self._waiting_subgroup = self  # in which this rank has last waited for long
@@ -153,13 +172,15 @@ class Whereabouts:
 
     @contextmanager
     def busy(self, block: str, stall_timeout: float) -> Iterator[None]:
-        """Inside the block the others wait for this rank without a limit, as long as its process lives."""
+        """Inside the block the others wait for this rank without a limit, as long as it does not wait itself."""
         job = self.of_job
         has_left = threading.Event()
 
         def send_notices() -> None:
             while not has_left.wait(min(BUSY_NOTICE_EVERY, stall_timeout / 4 or BUSY_NOTICE_EVERY)):
-                job._tell(f"rank {job.rank} is inside {block}")
+                is_waiting = job._waits_in or job._waiting_subgroup._waits_in
+                if not is_waiting:  # else the rank that it waits for tells all, if that one is busy
+                    job._tell(Busy(f"rank {job.rank} is inside {block}", common_calls.by_group()))
 
         thread = threading.Thread(target=send_notices, name="horovod_dpsgd-busy", daemon=True)
         thread.start()
@@ -190,7 +211,7 @@ class Whereabouts:
             # When the link is back, TCP may pause for as long again. Only one outage counts, so that the wait ends
             if not excused_until and job.keepalive.silent_at >= start:
                 excused_until = job.keepalive.silent_at + min(tcp.LONGEST_BACKOFF, stall_timeout)
-            return max(job._busy_at, excused_until)
+            return max(job.busy_at, excused_until)
 
         def poll() -> bool:
             if done():
@@ -210,13 +231,15 @@ class Whereabouts:
             silent = ", ".join(job.keepalive.silent_hosts)
             if silent:
                 return f"{self.describe()}; {describe()}; no answer from {silent}: the network or the host is down"
-            if job._busy_at > start:
-                return f"{self.describe()}; {job._busy_notice}"
+            if job._notice_at > start:
+                return f"{self.describe()}; {job._notice}"
             advice = f". {UNEQUAL}" if self.steps and self._call == "step()" else ""
+            if not advice and self._has_one_overtaken():
+                advice = f". Another rank has begun a collective call of torch.distributed: {SAME_CALLS}"
             hint = job.stall_hint()
             if hint:
                 advice += f". {hint}"
-            return self.with_skips(f"{self.describe()}; {describe()}{advice}")
+            return self._with_skips(f"{self.describe()}; {describe()}{advice}")
 
         try:
             wait_until(poll, line, stall_timeout, warn=self._warn, busy_at=busy_at)
@@ -227,6 +250,11 @@ class Whereabouts:
             if self._waits_in:
                 self._waits_in = ""
                 self._tell_record()
+
+    def _has_one_overtaken(self) -> bool:
+        """Return whether a rank has begun a call in the script's default group that this one has not."""
+        own = self.record().script.collectives
+        return any(other.script.collectives > own for other in self.of_job._records.values())
 
     def _transfer_check(self, stall_timeout: float) -> Callable[[], None]:
         """Return the function to call during one long wait. While this rank's data move, it counts as busy."""
@@ -241,9 +269,9 @@ class Whereabouts:
             # Also without a timeout, since the ranks that wait for this one may have one
             next_check = now + (stall_timeout / TRANSFER_CHECKS or BUSY_NOTICE_EVERY)
             if len(set(self._hosts)) > 1 and watch.has_progressed():
-                self._busy_at = now
-                self._busy_notice = f"rank {self.rank} was last seen exchanging data with another host"
-                self._tell(self._busy_notice)
+                notice = Busy(f"rank {self.rank} was last seen exchanging data with another host", {})
+                self._note_busy(notice)
+                self._tell(notice)
 
         return check
 
@@ -291,14 +319,19 @@ class Whereabouts:
             return
         if isinstance(error, StallError) and len(set(self.of_job._hosts)) > 1:
             message += f". {NETWORK_AS_CAUSE}"
-        error.args = (self.with_skips(message),)
+        error.args = (self.with_causes(message),)
 
-    def with_skips(self, problem: str, records: Sequence[Record] = ()) -> str:
-        """Add to a problem's description which ranks have skipped a step, if any.
+    def with_causes(self, problem: str, records: Sequence[Record] = ()) -> str:
+        """Add to a problem's description which ranks have skipped a step, and the `suspicion`, if any.
 
         Args:
             records: Records that are newer than those which the ranks have told.
         """
+        line = self._with_skips(problem, records)
+        suspicion = self.of_job.suspicion
+        return line if suspicion in line else f"{line}. {suspicion}"
+
+    def _with_skips(self, problem: str, records: Sequence[Record] = ()) -> str:
         self._mailbox.refresh()
         self._listen_in_job()
         skips = self._skips(records)[:NAMED_SKIPS]
@@ -368,8 +401,7 @@ class Whereabouts:
                 self._told = record
                 self._tell(record)
 
-    def _tell(self, news: Record | str) -> None:
-        """news: a string says why this rank is busy."""
+    def _tell(self, news: Record | Busy) -> None:
         with self._lock:
             self._mailbox.announce(news, (other for other in range(len(self._hosts)) if other != self.rank))
 
@@ -381,11 +413,22 @@ class Whereabouts:
         self._next_listening = time.perf_counter() + LISTEN_EVERY
         with self._lock:
             for rank, news in iter(self._mailbox.receive, None):
-                if isinstance(news, str):
-                    self._busy_at = time.perf_counter()
-                    self._busy_notice = news
+                if isinstance(news, Busy):
+                    self._note_busy(news)
                 else:
                     self._records = self._records | {rank: news}
+
+    def _note_busy(self, notice: Busy) -> None:
+        self._notice_at = time.perf_counter()
+        own = common_calls.by_group()
+        if any(calls > own.get(group, math.inf) for group, calls in notice.calls.items()):
+            self._notice = (
+                f"{notice.reason}, but in a collective call of torch.distributed that rank {self.rank} has not begun: "
+                f"{SAME_CALLS}"
+            )
+        else:
+            self._notice = notice.reason
+            self.busy_at = self._notice_at
 
 
 def in_calls(calls: dict[int, str]) -> str:

@@ -496,8 +496,8 @@ class DecentralizedOptimizer(Wrapper):
         16 MiB: if the block changes it, for example by merging an adapter, the next `step()` raises `RuntimeError`. If
         the block also removes the adapter, as peft's `merge_and_unload()` does, a base of any size keeps its changes.
 
-        The stall timeout does not apply while a learner is inside the block. If `compression` is a number or `"auto"`,
-        the mean has a small rounding error, which is the same on all learners.
+        The stall timeout does not apply while a learner works inside the block. If `compression` is a number or
+        `"auto"`, the mean has a small rounding error, which is the same on all learners.
 
         Args:
             *others: Additional weights to average, such as a moving average: modules, tensors, and lists or

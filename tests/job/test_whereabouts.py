@@ -12,7 +12,7 @@ from conftest import find_program, slow
 from horovod_dpsgd.job import waiting, whereabouts
 from horovod_dpsgd.job.groups import Mailbox
 from horovod_dpsgd.job.waiting import CallError, StallError
-from horovod_dpsgd.job.whereabouts import Script, Skip, Whereabouts
+from horovod_dpsgd.job.whereabouts import Busy, Script, Skip, Whereabouts
 
 SOON = 0.4  # seconds: the stall timeout of these tests; learners report their calls after half of it
 
@@ -211,10 +211,10 @@ from horovod_dpsgd.job import waiting
 whereabouts, has_waited, notices = dpsgd.init().whereabouts, pathlib.Path(sys.argv[1]), set()
 
 def clock():  # that of the stall timeout advances only with a notice, so a busy machine cannot make it expire
-    notices.add(whereabouts._busy_at)
+    notices.add(whereabouts.busy_at)
     if len(notices) > 7:  # four are sent in one timeout
         has_waited.touch()
-    return whereabouts._busy_at
+    return whereabouts.busy_at
 
 waiting.time, waiting.FIRST_WARNING = types.SimpleNamespace(perf_counter=clock, sleep=time.sleep), float("inf")
 model = torch.nn.Linear(2, 2)
@@ -259,6 +259,23 @@ def test_a_job_that_cannot_go_on_after_a_skip_names_it_without_a_timeout(request
     assert ("join()" in error) == skip.startswith("may"), "only a skip that was seen rules out uneven inputs"
 
 
+@pytest.mark.parametrize(("calls", "is_busy"), [({"0": 3, "1": 4, "2": 9}, True), ({"0": 3, "1": 5}, False)])
+def test_a_rank_is_not_busy_in_a_call_that_the_waiting_one_has_not_begun(monkeypatch, clock, calls, is_busy):
+    """The waiting rank is not in group 2."""
+    monkeypatch.setattr(whereabouts.common_calls, "by_group", lambda: {"0": 3, "1": 4})
+    first, second = learners(2)
+    start = clock.now
+
+    def evaluate():
+        if clock.now < start + 3 * SOON:
+            second._tell(Busy("rank 1 is inside averaged()", calls))
+
+    with pytest.raises(StallError) as raised:
+        first.wait_for(evaluate, late, SOON)
+    assert (clock.now > start + 2 * SOON) == is_busy
+    assert ("must make the same calls" in str(raised.value)) != is_busy
+
+
 def test_a_step_that_is_left_out_is_no_skip_until_another_learner_has_begun_it():
     first, second = learners(2)
     second.inspect_script = lambda: Script(left_out=Skip(True, 0, 1))
@@ -268,7 +285,7 @@ def test_a_step_that_is_left_out_is_no_skip_until_another_learner_has_begun_it()
     second.inspect_script, second._records = Script, {}  # it takes the step, and nobody waits
     second._mailbox.boxes[1].clear()
     second.answer_peers()
-    assert "skip" not in first.with_skips("a problem")
+    assert "skip" not in first.with_causes("a problem")
 
 
 @pytest.mark.parametrize(

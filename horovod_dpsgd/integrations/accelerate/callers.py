@@ -1,7 +1,7 @@
 """Find out whether all ranks of a fixed group make a call, or only some, as under `if accelerator.is_main_process`.
 
 Rank 0 waits until all have made the same call, or until one has gone on without it: to a later step, to a collective
-call, or to its end. No time limit decides that for a save, so a slow rank is never left out of the mean.
+call, or to its end. No time limit decides that for a mean, so a slow rank is never left out of one.
 """
 
 import math
@@ -17,7 +17,7 @@ from torch import distributed
 from horovod_dpsgd.algorithms.learner.learner_gradients import BACKWARD
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.job.groups import Group
-from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.job.whereabouts import Record
 from horovod_dpsgd.pytorch import common_calls
 from horovod_dpsgd.script.step.participant import inspect_script, open_in
@@ -25,6 +25,10 @@ from horovod_dpsgd.script.step.step_reports import READ_EVERY
 from horovod_dpsgd.system import processes
 
 OUTDATED = 2.0  # seconds for which a rank may still seem to wait in a backward pass that has ended
+REMEDY = (
+    "If only some ranks save, call accelerator.wait_for_everyone() on every rank after that, or save inside "
+    "`with accelerator.averaged():`"
+)
 
 
 class Call(NamedTuple):
@@ -77,14 +81,19 @@ class Callers:
         common_calls.start()
         _answer_without_optimizers(job)
 
-    def are_all(self, job: Learners, call: Call, of_learner: Container[int], patience: float = math.inf) -> bool:
+    def are_all(self, job: Learners, call: Call, of_learner: Container[int], is_optional: bool = False) -> bool:
         """Return whether all ranks make this call.
 
         Args:
             of_learner: The ranks of this learner.
-            patience: Seconds after which a rank counts as absent. One that waits for this rank by the script's own
-                means, such as a file or another process group, cannot be told from a slow one.
+            is_optional: Whether the script can go on without the others. A rank then counts as absent after the stall
+                timeout, instead of ending the job. One that waits for this rank by the script's own means, such as a
+                file or another process group, cannot be told from a slow one.
         """
+        patience = math.inf
+        if is_optional:
+            patience = min(job.stall_timeout or STALL_TIMEOUT, STALL_TIMEOUT)
+            job = job.without_timeout()
         place = _place(job, call)
         wait = partial(self._wait, job, call, of_learner, patience)
         in_mean = partial(self._in_mean, job, call)
@@ -101,6 +110,8 @@ class Callers:
             self._answer(callers, are_all)
         if not are_all:
             self._missed.add(call)
+        elif in_mean():  # this rank may be about to enter that same `averaged()`, alone
+            job.whereabouts.suspicion = f"{call.name} has shared a mean with the averaged() of another rank. {REMEDY}"
         return are_all
 
     def meet(self, job: Learners, call: Call) -> None:
@@ -109,7 +120,7 @@ class Callers:
             self._receive()
             self._send(Message.SOME_CALL, _place(job, call), self._others)
         else:
-            self.are_all(job, call, range(job.size))
+            self.are_all(job, call, range(job.size), is_optional=True)
 
     def _callers(self, place: Place) -> list[int]:
         return [rank for rank, call in self._calls_at(place).items() if call.pairs_with(place.call)]
@@ -155,9 +166,10 @@ class Callers:
     def _wait(
         self, job: Learners, call: Call, of_learner: Container[int], patience: float, done: Callable[[], bool]
     ) -> None:
-        """Wait until `done`, or until a rank that this one talks to has gone on, for at most `patience` seconds."""
+        """Wait until `done`, until a rank that this one talks to has gone on, or none is busy for `patience` s."""
         own = job.whereabouts.record()
         was_missed = call in self._missed
+        remedy = "" if call.detail else f". {REMEDY}"
         polls = 0
         start = time.perf_counter()
 
@@ -170,14 +182,14 @@ class Callers:
             mates = of_learner if time.perf_counter() > start + OUTDATED else ()
             elsewhere = (records.keys() & self._others) - self._in_mean(job, call)
             has_gone_on = any(_is_past(records[k], own, k in mates, was_missed) for k in elsewhere)
-            has_gone_on |= time.perf_counter() > start + patience
+            has_gone_on |= time.perf_counter() > max(start, job.whereabouts.busy_at) + patience
             if has_gone_on:
                 self._mailbox.refresh()  # its last message may be on the way
             self._receive()
             return done() or has_gone_on or self._has_one_ended or self._mailbox.is_lost
 
         with job.inside(call.name):
-            job.wait_for(is_settled, lambda: f"rank {job.rank} waits to see which ranks call {call.name}")
+            job.wait_for(is_settled, lambda: f"rank {job.rank} waits to see which ranks call {call.name}{remedy}")
 
 
 def _place(job: Learners, call: Call) -> Place:

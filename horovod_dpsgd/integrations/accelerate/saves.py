@@ -69,7 +69,7 @@ class Saves:
     def wait_for_files(self, job: Learners, call: str) -> None:
         """After `without_mean`: wait until all ranks that make this call have written their files."""
         if job.size > 1 and not self._has_several_learners:
-            callers.of(job).meet(job.without_timeout(), callers.Call(call))
+            callers.of(job).meet(job, callers.Call(call))
 
     @contextmanager
     def weights(self, call: str) -> Iterator[None]:

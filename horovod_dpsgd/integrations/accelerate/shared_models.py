@@ -163,8 +163,7 @@ class SharedModels:
         call = callers.Call(PREPARE, f"{site} {self._prepared_at[site]}")
         (own_ranks,) = (ranks for ranks in self._members if job.rank in ranks)
         # A model that is not shared can still be used, so a rank that does not come is no reason to end or hang
-        patience = min(job.stall_timeout or STALL_TIMEOUT, STALL_TIMEOUT)
-        return callers.of(job).are_all(job.without_timeout(), call, own_ranks, patience)
+        return callers.of(job).are_all(job, call, own_ranks, is_optional=True)
 
     def _share(self, module: nn.Module, parameter: Tensor, handler: Any) -> None:
         job = self.job
