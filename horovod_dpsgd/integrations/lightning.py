@@ -16,6 +16,7 @@ import os
 import sys
 from collections.abc import Mapping
 from contextlib import AbstractContextManager
+from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType
@@ -90,6 +91,7 @@ class DecentralizedStrategy(DDPStrategy):
     that.
 
     Args:
+        timeout: That of PyTorch's process group, as in `DDPStrategy`.
         **options: The arguments of `DecentralizedOptimizer`, except `optimizer` and `model`.
 
     Raises:
@@ -99,13 +101,13 @@ class DecentralizedStrategy(DDPStrategy):
     def __new__(cls, *_args: Any, **options: Any) -> DecentralizedStrategy:
         return object.__new__(_with_base(cls, _package().strategies.DDPStrategy))
 
-    def __init__(self, **options: Any) -> None:
+    def __init__(self, *, timeout: timedelta | None = None, **options: Any) -> None:
         if processes.is_elastic():
             refuse("Lightning", "use Trainer, accelerate or a loop of your own (docs/frameworks.md)")
         if options.get("local_checkpoints"):
             raise ValueError("local_checkpoints does not work with Lightning, whose checkpoints hold the mean")
         warn_if_older(_package(), "2.5")
-        process_group.imitate_torchrun()
+        process_group.imitate_torchrun(timeout)
         environments = import_module(".plugins.environments", _package().__name__)
         super().__init__(cluster_environment=_with_base(Environment, environments.LightningEnvironment)())
         self.options = options

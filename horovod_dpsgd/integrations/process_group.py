@@ -1,6 +1,8 @@
 """Make a job of mpirun look like one of torchrun to frameworks: set its variables, and start a process group."""
 
 import os
+from datetime import timedelta
+from weakref import WeakSet
 
 import torch
 from torch import distributed
@@ -11,16 +13,39 @@ from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.groups.torch_distributed import can_use_nccl
 from horovod_dpsgd.job.hardware import use_threads
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch import process_groups
 from horovod_dpsgd.pytorch.devices import other_accelerator
 from horovod_dpsgd.system import processes
 
+_without_timeout = WeakSet[distributed.ProcessGroup]()  # that were made here, until the script names one
 
-def imitate_torchrun() -> None:
+
+def imitate_torchrun(timeout: timedelta | None = None) -> None:
     """Start MPI and, for several learners, PyTorch's process group, unless it is started. Collective.
 
     Only the frameworks use the group, to gather metrics for instance: weights and gradients do not go through it. In a
     worker process of a learner, which imports the script again, nothing is done.
+
+    Args:
+        timeout: The one that the script has given to its framework, if that is known already.
     """
+    before = process_groups.world()
+    _start(timeout)
+    made = process_groups.world()
+    if made is not None and made is not before:
+        _without_timeout.add(made)
+    set_timeout(timeout)
+
+
+def set_timeout(timeout: timedelta | None) -> None:
+    """Give the group the timeout that the framework would have made it with. So only the first one counts."""
+    world = process_groups.world()
+    if timeout is not None and world is not None and world in _without_timeout:
+        _without_timeout.remove(world)
+        process_groups.set_default_timeout(timeout)
+
+
+def _start(timeout: timedelta | None) -> None:
     if processes.parent_rank_info() is not None:
         return
     learners = connect_any()
@@ -32,13 +57,13 @@ def imitate_torchrun() -> None:
         os.environ["ACCELERATE_USE_CPU"] = "true"  # otherwise accelerate assumes that there is only one process
         os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"  # with "cpu:0", transformers 4 cannot load a checkpoint
     if not other_accelerator():  # this group would have no backend for it
-        learners.fixed_group.group.make_default()
+        learners.fixed_group.group.make_default(timeout)
     if processes.is_elastic():
         _start_group_of_learner(learners)
         return
     if distributed.is_initialized():
         return
-    host, port = process_group.start(learners, _backend(learners))
+    host, port = process_group.start(learners, _backend(learners), timeout)
     os.environ |= {
         "RANK": str(rank),
         "WORLD_SIZE": str(size),

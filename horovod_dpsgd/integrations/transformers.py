@@ -10,15 +10,18 @@
 As always with Trainer, the data is divided among the learners, and learner 0 writes the files.
 """
 
+import functools
 import math
 from collections.abc import Mapping
+from datetime import timedelta
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar, cast
 
 import torch
 import transformers
+from accelerate import PartialState
 from torch import Tensor
-from transformers import Trainer, TrainerCallback
+from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations import process_group, warn_if_older
@@ -50,9 +53,33 @@ def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]
     if processes.is_elastic() and GATHER_REWARDS & {base.__name__ for base in trainer.__mro__}:
         _require_single_rank(trainer.__name__)
     process_group.imitate_torchrun()
+    _pass_on_timeouts()
     callers.start()  # one rank alone may create a trainer
     bases = (_Decentralized, ElasticTrainer, trainer) if processes.is_elastic() else (_Decentralized, trainer)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))
+
+
+@functools.cache
+def _pass_on_timeouts() -> None:
+    """Patch the two places that would have made the process group, which exists before the script names a timeout.
+
+    A trainer is made too late for that: scripts wait in `main_process_first()` to prepare its data.
+    """
+    finish_arguments = TrainingArguments.__post_init__
+    start_state = PartialState.__init__
+
+    @functools.wraps(finish_arguments)
+    def with_ddp_timeout(arguments: TrainingArguments) -> None:
+        process_group.set_timeout(timedelta(seconds=arguments.ddp_timeout))
+        finish_arguments(arguments)
+
+    @functools.wraps(start_state)
+    def with_timeout(state: PartialState, *args: Any, **kwargs: Any) -> None:
+        process_group.set_timeout(kwargs.get("timeout"))
+        start_state(state, *args, **kwargs)
+
+    TrainingArguments.__post_init__ = with_ddp_timeout  # type: ignore[method-assign, assignment]
+    PartialState.__init__ = with_timeout
 
 
 @exit_on_user_error()  # after status 2 the launcher starts no replacement

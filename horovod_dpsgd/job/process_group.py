@@ -4,6 +4,7 @@ import logging
 import os
 import socket
 from contextlib import ExitStack
+from datetime import timedelta
 
 import torch
 from torch import distributed
@@ -22,11 +23,11 @@ LOOPBACK = "127.0.0.1"
 CONNECT_TIMEOUT = 10.0  # seconds for each address
 
 
-def start(learners: Learners, backend: str) -> tuple[str, int]:
+def start(learners: Learners, backend: str, timeout: timedelta | None = None) -> tuple[str, int]:
     """Start the default group, and return the host and port of its store. Collective."""
     store = _new_store(learners)
     os.environ["LOCAL_RANK"] = str(learners.local_rank)  # or PyTorch chooses the GPU for NCCL by the global rank
-    distributed.init_process_group(backend, store=store, rank=learners.rank, world_size=learners.size)
+    distributed.init_process_group(backend, store=store, rank=learners.rank, world_size=learners.size, timeout=timeout)
     processes.at_orderly_exit(end)
     return store.host, store.port
 

@@ -12,7 +12,7 @@ import accelerate
 import torch
 from accelerate import Accelerator
 from accelerate.optimizer import AcceleratedOptimizer
-from accelerate.utils import DistributedType, is_compiled_module
+from accelerate.utils import DistributedType, InitProcessGroupKwargs, is_compiled_module
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import SequentialSampler
@@ -57,7 +57,11 @@ class DecentralizedAccelerator(Accelerator):
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        process_group.imitate_torchrun()
+        timeout = None
+        for handler in kwargs.get("kwargs_handlers") or ():
+            if isinstance(handler, InitProcessGroupKwargs):
+                timeout = handler.to_kwargs().get("timeout")
+        process_group.imitate_torchrun(timeout)
         super().__init__(*args, **{name: value for name, value in kwargs.items() if name not in OPTIONS})
         self.decentralize({name: value for name, value in kwargs.items() if name in OPTIONS})
 

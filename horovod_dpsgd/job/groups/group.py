@@ -10,6 +10,7 @@ import pickle
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from datetime import timedelta
 from functools import partial
 from typing import Any, NoReturn
 
@@ -127,7 +128,7 @@ class Group(ABC):
     def abort(self, reason: str) -> NoReturn:
         """End the processes of all learners with status 1. Those who wait for this one may print the reason."""
 
-    def make_default(self) -> None:
+    def make_default(self, timeout: timedelta | None = None) -> None:
         """Make PyTorch's default process group, if PyTorch connects the learners and there is none. Collective."""
         return None
 

@@ -17,6 +17,7 @@ import uuid
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from datetime import timedelta
 from functools import partial
 from itertools import count
 from typing import Any, NoReturn
@@ -180,12 +181,12 @@ class TorchGroup(Group):
     def mailbox(self) -> StoreMailbox:
         return StoreMailbox(distributed.PrefixStore(f"mailbox {next(self.numbers)}", self._store), self.rank, self.size)
 
-    def make_default(self) -> None:
+    def make_default(self, timeout: timedelta | None = None) -> None:
         if not distributed.is_initialized():
             made = self._store.add(f"default groups of {self.rank}", 1)
             store = distributed.PrefixStore(f"default group {made}", self._store)
             backend = "cpu:gloo,cuda:nccl" if self._have_own_gpus(store) else "gloo"
-            distributed.init_process_group(backend, store=store, rank=self.rank, world_size=self.size)
+            distributed.init_process_group(backend, store=store, rank=self.rank, world_size=self.size, timeout=timeout)
 
     def _have_own_gpus(self, store: distributed.Store) -> bool:
         """Return whether each learner can take a GPU of its own, by its local rank. Waits for all of them.
