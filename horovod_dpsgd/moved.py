@@ -54,7 +54,7 @@ MOVES = {
         "limits=search probe=recipes trials=scripts verdict=answer wish=spec"
     ),
     ("horovod_dpsgd.integrations", "horovod_dpsgd.integrations.accelerate"): (
-        "callers look_ahead prepared_model prepared_optimizer saves shared_models stand_in unprepared"
+        "callers look_ahead=unprepared prepared_model prepared_optimizer saves shared_models stand_in unprepared"
     ),
     ("horovod_dpsgd.job.elastic", "horovod_dpsgd.job.elastic"): "standing=lifecycle",
     ("horovod_dpsgd.report", "benchmarks.paper.landscape"): "landscape_figures=drawing landscapes=drawing",

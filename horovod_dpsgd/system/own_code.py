@@ -2,10 +2,8 @@
 
 import sys
 import traceback
-from collections.abc import Container, Mapping
+from collections.abc import Container
 from pathlib import Path
-from types import CodeType
-from typing import Any
 
 
 def is_installed(path: str | Path) -> bool:
@@ -13,13 +11,11 @@ def is_installed(path: str | Path) -> bool:
     return not {"site-packages", "dist-packages"}.isdisjoint(Path(path).parts)
 
 
-def is_of_library(module: Mapping[str, Any], libraries: Container[str]) -> bool:
-    """Return whether the module with these globals is part of Python, or of one of these top-level packages."""
-    package = module.get("__name__", "").partition(".")[0]
-    return package in sys.stdlib_module_names or package in libraries
-
-
-def running_lines(libraries: Container[str]) -> list[tuple[CodeType, int]]:
-    """Return the functions and lines that have led here, innermost first, except those of Python and `libraries`."""
-    stack = traceback.walk_stack(sys._getframe())
-    return [(frame.f_code, line) for frame, line in stack if not is_of_library(frame.f_globals, libraries)]
+def running_lines(libraries: Container[str]) -> list[int]:
+    """Return the lines that have led here, innermost first, except those of Python and of these top-level packages."""
+    lines = []
+    for frame, line in traceback.walk_stack(sys._getframe()):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package not in sys.stdlib_module_names and package not in libraries:
+            lines.append(line)
+    return lines

@@ -4,7 +4,6 @@ import copy
 import io
 import time
 import weakref
-from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from unittest import mock
@@ -49,11 +48,6 @@ def flat(tensors):
 
 def distinct(tensors):
     return len({tuple(each) for each in dpsgd.init().gather(flat(tensors).tolist())})
-
-
-def as_the_last_check():
-    """The later checks prepare optimizers, so a plain one would get only a warning."""
-    return mock.patch.object(unprepared, "will_prepare_optimizer", return_value=False)
 
 
 class Denoising:
@@ -353,8 +347,9 @@ def check_a_model_is_prepared_again_after_free_memory(options):
     model = accelerator.prepare(nn.Linear(4, 4))
     optimizer = adamw(model)
     accelerator.free_memory()
-    with pytest.raises(RuntimeError, match="prepare the model again"), as_the_last_check():
+    with mock.patch.object(unprepared, "_warn_once") as warn:
         optimizer.step()
+    assert "prepare the model again" in str(warn.call_args)
     model = accelerator.prepare(model)
     accelerator.backward(model(batch(0)).square().sum())
     optimizer.step()
@@ -399,21 +394,69 @@ def check_a_search_for_the_learning_rate_comes_first(options):
     accelerator = start(options)
     model = accelerator.prepare(nn.Linear(4, 4))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-
-    def search():
+    for _ in range(2):
+        initial = accelerator.get_state_dict(model)
         accelerator.backward(model(batch(0)).sum())
         with mock.patch.object(unprepared, "_warn_once") as warn:
             optimizer.step()
         assert warn.called and distinct(model.parameters()) == 2
-
-    def fit():
-        search()
-        accelerator.prepare(optimizer)
-
-    search()
-    fit()
-    assert distinct(model.parameters()) == 1
+        model.load_state_dict(initial)
+    with mock.patch.object(unprepared, "_warn_once"):
+        optimizer.step()
+    accelerator.prepare(optimizer)
+    assert distinct(accelerator.get_state_dict(model).values()) == 1
     accelerator.free_memory()
+
+
+def check_one_rank_calibrates_the_model_after_close(options):
+    script = Denoising(options)
+    script.train(range(1))
+    script.optimizer.optimizer.close()
+    if dpsgd.rank() == 1:
+        before = flat(script.model.parameters())
+        with mock.patch.object(unprepared, "_warn_once") as warn:
+            optimizer = adamw(script.model)
+            for step in range(2):
+                script.model(batch(step)).square().sum().backward()
+                optimizer.step()
+        assert not (warn.called or torch.equal(flat(script.model.parameters()), before))
+        script.accelerator.save(script.model.state_dict(), io.BytesIO())
+    script.accelerator.wait_for_everyone()
+    script.accelerator.free_memory()
+
+
+def check_unequal_numbers_of_passes_without_an_optimizer(options):
+    """Passes that all ranks run are averaged, as under DDP. After lone ones, a plain optimizer gets a warning."""
+    accelerator = start(options)
+    model = accelerator.prepare(network()).eval()
+    reference = copy.deepcopy(model.module)
+    for step in range(1 + 2 * dpsgd.rank()):
+        rows = batch(step).requires_grad_()
+        accelerator.backward(model(rows).max())
+        torch.testing.assert_close(rows.grad, torch.autograd.grad(reference(rows).max(), rows)[0])
+        assert step or distinct(p.grad for p in model.parameters()) == 1
+    accelerator.wait_for_everyone()
+    accelerator.backward(model(batch(0)).max())
+    with mock.patch.object(unprepared, "_warn_once") as warn:
+        adamw(model).step()
+    assert warn.called
+    optimizer = accelerator.prepare(adamw(model))
+    optimizer.zero_grad()
+    accelerator.backward(model(batch(0)).max())
+    assert distinct(p.grad for p in model.parameters()) == 1
+    accelerator.free_memory()
+
+
+def check_a_rank_saves_while_the_other_waits_unseen(options, folder):
+    script = Denoising(options)
+    side = distributed.new_group(backend="gloo")
+    shared = script.accelerator._shared
+    if dpsgd.rank() == 1:
+        with mock.patch.object(shared, "job", replace(shared.job, stall_timeout=0.1)):
+            script.accelerator.save_state(folder)
+    distributed.barrier(side)
+    assert (folder / "random_states_1.pkl").exists()
+    script.accelerator.free_memory()
 
 
 def check_passes_beside_the_wrapper_are_each_ranks_own(options):
@@ -463,22 +506,34 @@ def check_gradients_that_nobody_averages_are_reported(options):
             other = nn.Linear(4, 4)
             accelerator.prepare(other, adamw(other))
         accelerator.backward(model(batch(0)).sum())
-        is_refused = way in ("plain", "inside")
-        refusal = pytest.raises(RuntimeError, match=r"prepare\(optimizer\)") if is_refused else nullcontext()
-        with refusal, as_the_last_check(), mock.patch.object(unprepared, "_warn_once") as warn:
+        with mock.patch.object(unprepared, "_warn_once") as warn:
             if way == "by hand":
                 module.weight.data -= module.weight.grad
             else:
                 optimizer.step()
             accelerator.backward(model(batch(1)).sum())
-        assert ("prepare(optimizer)" in str(warn.call_args)) == (way in ("beside", "by hand"))
+        assert ("prepare(optimizer)" in str(warn.call_args)) == (way != "ignored")
+        if way in ("plain", "inside"):
+            with pytest.raises(RuntimeError, match="is not saved"):
+                accelerator.get_state_dict(model)
+        else:
+            accelerator.get_state_dict(model)
         accelerator.free_memory()
 
 
-def check_a_script_without_a_prepared_optimizer_is_refused(options):
-    """It must be the last check."""
+def check_a_model_without_a_prepared_optimizer_is_not_saved(options, folder):
+    """It must be the last check, so that the end of the job repeats its warning."""
     accelerator = start(options)
-    model = accelerator.prepare(nn.Linear(4, 4))
+    model, other = accelerator.prepare(nn.Linear(4, 4), nn.Linear(4, 4))
     model(batch(0)).sum().backward()
-    with pytest.raises(RuntimeError, match=r"prepare\(optimizer\)"):
-        adamw(model).step()
+    torch.optim.Adagrad(model.parameters()).step()
+    saves = [
+        partial(accelerator.save_state, folder),
+        partial(accelerator.save_model, model, folder),
+        partial(accelerator.save, {"model": model.state_dict()}, folder),
+    ]
+    for save in saves:
+        with pytest.raises(RuntimeError, match=r"is not saved.*prepare\(optimizer\)"):
+            save()
+    assert not folder.exists()
+    accelerator.save(other.state_dict(), io.BytesIO())

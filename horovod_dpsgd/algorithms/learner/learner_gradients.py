@@ -8,6 +8,7 @@ Ranks may be in different phases: one has run out of batches, or has skipped a s
 operations begins with a tiny all-reduce of their `RankStatus`. Ranks that are ahead repeat it until all catch up.
 """
 
+import logging
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -33,16 +34,27 @@ from horovod_dpsgd.pytorch import backward, ddp, hooks, timeline
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.system import processes
 
+log = logging.getLogger(__name__)
+
 Optimizer = torch.optim.Optimizer
 
 # The allocator reuses a buffer of this size, and so does MPI. A large one would be paged in again at every step
 HOST_BUCKET_BYTES = 2**23
 BACKWARD = "backward()"  # in stall messages
+LONE_INSIDE_NO_SYNC = (
+    "a rank has run a pass inside no_sync() while another went on to a further call of torch.distributed or "
+    "horovod_dpsgd. Unlike under DDP, buffers are now broadcast only before passes outside no_sync()"
+)
+LONE_WITHOUT_OPTIMIZER = (
+    "the ranks run different numbers of backward passes without an optimizer, so each now keeps its own gradients. "
+    "To average them again, prepare an optimizer"
+)
 
 
 class Phase(IntEnum):
     """The phases of a training step, in order."""
 
+    ATTENDANCE = -3  # of `is_pass_lone`
     # A pass inside `paused` that reaches spared parameters. Some ranks may run more of these than others
     PAUSED_FORWARD = -2
     PAUSED_BACKWARD = -1
@@ -74,6 +86,7 @@ class _Added(NamedTuple):
     """The arguments of `LearnerGradients.add_module`."""
 
     is_trained: Callable[[], bool]
+    is_stepped: Callable[[], bool]
     after_pass: Callable[[], None]
 
 
@@ -106,7 +119,7 @@ class LearnerGradients:
             self.group = connect_gpus(ranks, device)
         else:
             self.group = duplicate_for(ranks.group, device, otherwise=on_host)
-        self.rounds = StatusRounds(ranks, on_host, self.wait, len(RankStatus._fields))
+        self.rounds = StatusRounds(ranks, on_host, self.wait, len(RankStatus._fields), self._warn_of_lone_pass)
         self._has_joined = False
         self.is_paused = False
         self._spared: set[int] = set()  # ids of the parameters that `paused` leaves out
@@ -143,15 +156,23 @@ class LearnerGradients:
         self._overlapped = None
         self._forget_removed()
 
-    def add_module(self, module: nn.Module, is_trained: Callable[[], bool], after_pass: Callable[[], None]) -> None:
-        """Average its gradients in every backward pass, even without an optimizer. All ranks must add the same ones.
+    def add_module(
+        self,
+        module: nn.Module,
+        is_trained: Callable[[], bool],
+        is_stepped: Callable[[], bool],
+        after_pass: Callable[[], None],
+    ) -> None:
+        """Average its gradients in every backward pass, even without an optimizer. Collective.
 
         Args:
             is_trained: While no module is, and there is no optimizer, a rank may run backward passes alone.
+            is_stepped: Whether an optimizer that was not added updates it. See `is_pass_lone`.
             after_pass: Called after each backward pass that has averaged gradients.
         """
-        self._modules[module] = _Added(is_trained, after_pass)
+        self._modules[module] = _Added(is_trained, is_stepped, after_pass)
         self._add_hooks()
+        self.rounds.restart(self.ranks)
 
     def remove_module(self, module: nn.Module) -> None:
         del self._modules[module]
@@ -208,7 +229,31 @@ class LearnerGradients:
 
     def averages(self, module: nn.Module) -> bool:
         """Return whether a backward pass would now average the gradients of this module."""
+        if self.has_lone_passes:
+            return False
         return not self.is_paused or self._spared.issuperset(map(id, module.parameters()))
+
+    def is_pass_lone(self) -> bool:
+        """Return whether this backward pass is the rank's own, because another rank has gone on without it.
+
+        That is allowed while no optimizer needs the mean: ranks may compute saliency maps for unequal shares of the
+        data, or one may calibrate a trained model. All later passes are lone too, until something is added.
+        """
+        if self._models:
+            return False
+        if self.has_lone_passes:
+            return True
+        if any(each.is_stepped() for each in self._modules.values()):
+            return False
+        return self.are_all_in_unless_alone(Phase.ATTENDANCE) is None
+
+    @property
+    def has_lone_passes(self) -> bool:
+        return self.rounds.has_lone_passes and not self._models
+
+    def _warn_of_lone_pass(self) -> None:
+        if self.ranks.rank == 0:
+            log.warning(LONE_INSIDE_NO_SYNC if self._models else LONE_WITHOUT_OPTIMIZER)
 
     @contextmanager
     def joined(self) -> Iterator[None]:
@@ -298,6 +343,8 @@ class LearnerGradients:
         if used and not backward.is_nested():
             for model in used:
                 model.expects_mean = False
+        if is_due and self.is_pass_lone():
+            is_due = False
         if is_due and self.is_paused:
             is_due = self.are_all_in(Phase.PAUSED_BACKWARD)
         if is_due and self._count_pass(fresh):

@@ -1,7 +1,8 @@
-"""Let a learner's ranks exchange their statuses, and find out whether a pass inside `no_sync()` is one rank's alone.
+"""Let a learner's ranks exchange their statuses, and find out whether a pass is one rank's alone.
 
 DDP broadcasts buffers before a step's first pass, also inside `no_sync()`, so the ranks have to wait for each other
-there. But one rank may run such a pass alone, while the others wait for it in the script's next collective call.
+there. But one rank may run such a pass alone, while the others wait for it in the script's next collective call. The
+same goes for a backward pass while there is no optimizer.
 
 A rank cannot tell the two apart by itself, and the time that it has waited proves nothing. So the rule is: a pass is
 lone if another rank has begun more collective calls when it joins the round. Under DDP, whose broadcast is such a call,
@@ -11,7 +12,6 @@ it early. It gets the same result whenever it hears of that.
 The calls that count are those of the job, `common_calls`, and an optimizer's `close()`.
 """
 
-import logging
 import math
 from collections.abc import Callable, Sequence
 
@@ -21,8 +21,6 @@ from torch import Tensor
 from horovod_dpsgd.job.groups import Done, Group, Mailbox
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import common_calls
-
-log = logging.getLogger(__name__)
 
 OWN_FIELDS = 2  # that a round adds to a status
 
@@ -35,9 +33,12 @@ class StatusRounds:
         on_host: The same ranks, for tensors in host memory.
         wait: Waits for an operation of theirs.
         fields: The length of a status.
+        warn: Called when this rank learns of the first lone pass.
     """
 
-    def __init__(self, ranks: Learners, on_host: Group, wait: Callable[[Done], None], fields: int) -> None:
+    def __init__(
+        self, ranks: Learners, on_host: Group, wait: Callable[[Done], None], fields: int, warn: Callable[[], None]
+    ) -> None:
         self._job = ranks.whereabouts.of_job
         self._job_ranks = ranks.whereabouts.job_ranks
         self._group = on_host
@@ -45,24 +46,25 @@ class StatusRounds:
         if on_host is ranks.group:  # in an elastic job DDP broadcasts the buffers itself, so no rank leaves a round
             self._group = on_host.duplicate()  # a round that was left stays open, and must pair with nothing else
             self._mailbox = on_host.mailbox()
+        self._rounds = 0  # that this rank has begun
         self._closes = 0
         self._most_closes_told = 0
         self._wait = wait
         self._fields = fields
+        self._warn = warn
         self._calls_at_start = dict.fromkeys(self._job_ranks, 0)
-        self._has_lone_passes = False
+        self.has_lone_passes = False
         self._left: tuple[Tensor, Done] | None = None  # the round that this rank has left. It still writes the tensor
 
     def restart(self, ranks: Learners) -> None:
         """Count calls from here on, and forget earlier lone passes. Collective."""
         common_calls.start()
-        own = (self._calls(), self._left is not None)
-        calls, have_left = zip(*ranks.gather(own), strict=True)
-        if any(have_left) and self._left is None:
+        calls, rounds = zip(*ranks.gather((self._calls(), self._rounds)), strict=True)
+        if self._rounds < max(rounds):  # another rank has left one that this rank has not joined
             self._left = self._start([0.0] * (self._fields + OWN_FIELDS))
         self._finish_left()
         self._calls_at_start = dict(zip(self._job_ranks, calls, strict=True))
-        self._has_lone_passes = False
+        self.has_lone_passes = False
 
     def note_close(self) -> None:
         """Tell the others that this rank closes an optimizer. It may then have no thread that answers them."""
@@ -78,10 +80,10 @@ class StatusRounds:
             may_be_alone: Whether this rank is about to run a pass that the others may lack. If they do, the result is
                 None, and the others do not see this status. So it is from then on, without any wait.
         """
-        while not (may_be_alone and self._has_lone_passes):
+        while not (may_be_alone and self.has_lone_passes):
             self._finish_left()
             calls = self._calls() - self._calls_at_start[self._job.rank]
-            if self._has_lone_passes:
+            if self.has_lone_passes:
                 calls = math.inf  # tells the ranks that do not know yet
             numbers, done = self._start([*status, calls, -calls if may_be_alone else -math.inf])
             if not may_be_alone:
@@ -97,6 +99,7 @@ class StatusRounds:
         return None
 
     def _start(self, row: list[float]) -> tuple[Tensor, Done]:
+        self._rounds += 1
         numbers = torch.tensor(row, dtype=torch.float64, device="cpu")
         return numbers, self._group.all_reduce(numbers, largest=True)
 
@@ -147,9 +150,6 @@ class StatusRounds:
         return max(counts, default=-math.inf)
 
     def _note_lone_pass(self) -> None:
-        if self._group.rank == 0 and not self._has_lone_passes:
-            log.warning(
-                "a rank has run a pass inside no_sync() while another went on to a further call of torch.distributed "
-                "or horovod_dpsgd. Unlike under DDP, buffers are now broadcast only before passes outside no_sync()"
-            )
-        self._has_lone_passes = True
+        if not self.has_lone_passes:
+            self._warn()
+        self.has_lone_passes = True

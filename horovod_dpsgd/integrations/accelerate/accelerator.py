@@ -123,7 +123,7 @@ class DecentralizedAccelerator(Accelerator):
         """As in `Accelerator`, with `loss` and `**kwargs`. Then a learner's first rank broadcasts its buffers."""
         with self._shared.backward_pass(loss, is_plain=kwargs.keys() <= {"retain_graph"}):
             super().backward(loss, **kwargs)
-        unprepared.check_backward(self)
+        unprepared.check_backward()
 
     def clip_grad_norm_(self, parameters: Any, max_norm: float, norm_type: float = 2) -> Any:
         """As in `Accelerator`. Trainer adapts the limit to the tokens of each step, by `max_norm_factor`."""
@@ -176,10 +176,7 @@ class DecentralizedAccelerator(Accelerator):
         if evaluation_mode or has_own_ddp:
             return placed if model is module else model
         prepared = self._shared.add(module, placed, self.ddp_handler)
-        is_averaged = self._shared.averages_over_job(module)
-        if is_averaged:
-            unprepared.forget(module)  # for other accelerators too
-        unprepared.watch(self, module, self._shared.use, is_averaged)
+        unprepared.watch(module, self._shared.use, self._shared.averages_over_job(module))
         return prepared
 
     def unwrap_model(self, model: nn.Module, *args: Any, **kwargs: Any) -> nn.Module:
@@ -196,6 +193,7 @@ class DecentralizedAccelerator(Accelerator):
         if isinstance(optimizer, AcceleratedOptimizer):
             return super().prepare_optimizer(optimizer, device_placement=False)
         self._shared.use.is_trained = True
+        self._shared.use.is_stepped = False  # by a search for the learning rate
         models = self._models_of(optimizer)
         if not models and self._shared.is_one_learner:  # no learner needs its weights
             return super().prepare_optimizer(optimizer, device_placement)
@@ -216,6 +214,7 @@ class DecentralizedAccelerator(Accelerator):
             wrapped._run.before_training.append(partial(register_checkpointed, self, wrapped, with_models))
         wrapped.register_state(*filter(None, [self.scaler]))
         self.mean.optimizers.append(wrapped)
+        unprepared.note_prepared(wrapped.participant)
         prepared = super().prepare_optimizer(wrapped, device_placement=False)
         prepared.__class__ = PreparedOptimizer
         return prepared
@@ -232,9 +231,9 @@ class DecentralizedAccelerator(Accelerator):
     def _end_dpsgd(self) -> None:
         """Leave the mean in the models of the prepared optimizers, and stop averaging. Collective."""
         for module in self._shared.release():  # its ranks would train alone from now on
-            unprepared.watch(self, module, Use(is_trained=True))
+            unprepared.watch(module, Use(is_trained=True))
         for optimizer in self.mean.optimizers:  # their training has ended, so one rank may go on alone
-            unprepared.forget(*optimizer.algorithm.model.modules())
+            unprepared.forget(optimizer.algorithm.model)
         self.mean.keep()
 
     # Tracking. In an elastic job a process may become the main one at any time, and starts its trackers then
@@ -264,18 +263,26 @@ class DecentralizedAccelerator(Accelerator):
 
     # Saving
 
+    def save(self, obj: Any, *args: Any, **kwargs: Any) -> None:
+        """As in `Accelerator`. Like the calls below, it refuses a model that only an unprepared optimizer trains."""
+        unprepared.check_save(obj)
+        super().save(obj, *args, **kwargs)
+
     def get_state_dict(self, model: nn.Module, unwrap: bool = True) -> dict[str, Any]:
         """Return a copy of the mean of the learners, if every rank calls it."""
+        unprepared.check_save(model)
         with self._saves.weights("get_state_dict()"):
             return copy.deepcopy(super().get_state_dict(model, unwrap))
 
-    def save_model(self, *args: Any, **kwargs: Any) -> None:
+    def save_model(self, model: nn.Module, *args: Any, **kwargs: Any) -> None:
         """Save the mean of the learners, if every rank calls it."""
+        unprepared.check_save(model)
         with self._saves.weights("save_model()"):
-            super().save_model(*args, **kwargs)
+            super().save_model(model, *args, **kwargs)
 
     def save_state(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
         """Save the mean, and the state that each learner needs to resume exactly, if every rank calls it."""
+        unprepared.check_save(self._models)
         save = super().save_state
         if self._is_elastic:
             return save_state_atomically(self, output_dir, lambda folder: save(folder, *args, **kwargs))

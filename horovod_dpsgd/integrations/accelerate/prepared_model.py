@@ -46,9 +46,11 @@ class Use:
     Attributes:
         is_trained: Whether it has called one in training mode, called `accelerator.backward`, or prepared an optimizer.
             Until then, backward passes are each rank's own, as those through the model inside DDP are.
+        is_stepped: Whether a plain optimizer updates one. Without any optimizer, some ranks may run more passes.
     """
 
     is_trained: bool = False
+    is_stepped: bool = False
 
 
 class Parts(NamedTuple):

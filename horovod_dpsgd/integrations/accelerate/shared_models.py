@@ -156,7 +156,7 @@ class SharedModels:
     def _are_all_here(self) -> bool:
         job = self.job
         record = job.whereabouts.record()
-        lines = [line for _, line in own_code.running_lines(PLUMBING)]
+        lines = own_code.running_lines(PLUMBING)
         # Under `main_process_first` the ranks come to the same line one after the other
         site = f"{lines} {record.collectives} {record.script.collectives}"
         self._prepared_at[site] += 1  # one line may prepare several models
@@ -189,7 +189,7 @@ class SharedModels:
         if settings.get("broadcast_buffers") is not False and shared_buffers(module, with_statistics):
             shared.buffers = BufferBroadcast(module, gradients, None, with_statistics)
         use = self.use
-        gradients.add_module(module, lambda: use.is_trained, shared.after_pass)
+        gradients.add_module(module, lambda: use.is_trained, lambda: use.is_stepped, shared.after_pass)
         _shared[module] = shared
 
     def _register_comm_hook(self, shared: _Shared | None, state: object, hook: object) -> None:
@@ -249,6 +249,11 @@ class SharedModels:
             yield
 
 
+def has_lone_passes(module: nn.Module) -> bool:
+    """Return whether the gradients of a shared module are no longer averaged. See `LearnerGradients.is_pass_lone`."""
+    return module in _shared and _shared[module].gradients.has_lone_passes
+
+
 def _has_same_layout(module: nn.Module, job: Learners) -> bool:
     """Return whether the module has the same tensors on all ranks, apart from their values. Collective."""
     layout = [(name, t.shape, t.dtype, t.requires_grad) for name, t in _to_broadcast(module).items()]
@@ -269,7 +274,7 @@ def _choose_buckets(models: list[_Shared], loss: Tensor) -> list[Buckets]:
         return []
     gradients = models[0].gradients
     phase = Phase.PAUSED_FORWARD if gradients.is_paused else Phase.FORWARD
-    if not gradients.are_all_in(phase):  # another rank has begun its pass without them
+    if gradients.is_pass_lone() or not gradients.are_all_in(phase):  # or another has begun its pass without them
         return []
     if len(models) > 1:
         chosen = set.intersection(*gradients.ranks.gather(chosen, BACKWARD))

@@ -706,6 +706,9 @@ if (KIND, HOSTS) == ("accelerate", 1):
     accelerate_scripts.check_a_rank_prepares_while_the_other_waits_unseen(OPTIONS)
     accelerate_scripts.check_an_evaluation_runs_on_ranks_that_make_no_learners()
     accelerate_scripts.check_unequal_numbers_of_passes_inside_no_sync(OPTIONS)
+    accelerate_scripts.check_unequal_numbers_of_passes_without_an_optimizer(OPTIONS)
+    accelerate_scripts.check_one_rank_calibrates_the_model_after_close(OPTIONS)
+    accelerate_scripts.check_a_rank_saves_while_the_other_waits_unseen(OPTIONS, Path("unseen"))
 if (KIND, HOSTS) == ("trainer", 2):
     as_of_0_10_0(Path(f"converted-0/checkpoint-{SAVED}"))
     outcome(trainer, OPTIONS, Path("converted-0"), resumes=True)  # which checks in each step that the ranks agree
@@ -715,8 +718,9 @@ if (KIND, HOSTS) == ("trainer", 2):
     accelerate_scripts.check_a_copy_that_is_prepared_between_steps_keeps_its_learners_weights(OPTIONS)
     accelerate_scripts.check_messages_between_two_ranks_put_none_ahead(OPTIONS, Path("messages"))
     accelerate_scripts.check_ranks_come_to_the_mean_by_different_calls(OPTIONS, Path("mixed"))
+    accelerate_scripts.check_one_rank_calibrates_the_model_after_close(OPTIONS)
     accelerate_scripts.check_a_search_for_the_learning_rate_comes_first(OPTIONS)
     accelerate_scripts.check_gradients_that_nobody_averages_are_reported(OPTIONS)
-    accelerate_scripts.check_a_script_without_a_prepared_optimizer_is_refused(OPTIONS)
+    accelerate_scripts.check_a_model_without_a_prepared_optimizer_is_not_saved(OPTIONS, Path("refused"))
 dpsgd.init().barrier()
 print("all agree")
