@@ -7,7 +7,7 @@ of them at once.
 import math
 import zlib
 from collections.abc import Callable
-from itertools import groupby
+from itertools import compress, groupby
 from typing import NamedTuple
 
 import numpy as np
@@ -17,14 +17,19 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from benchmarks.common.cache import key_of
+from benchmarks.common.loading import untrained
 from benchmarks.nlp import grouping, models, unigram
-from benchmarks.nlp.language_task import HELD_OUT, LanguageTask
+from benchmarks.nlp.language_task import HELD_OUT, RECORDED, DataOptions, LanguageTask
+from benchmarks.nlp.loading import chat_splits, dialogues, token_files
 from benchmarks.nlp.loading.token_files import Tokens
-from benchmarks.nlp.loading.tokenizing import ANSWER, FIRST, TOKEN
+from benchmarks.nlp.loading.tokenizing import ANSWER, TOKEN, ExistingTokenizer
 from benchmarks.nlp.models import experts
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.pytorch.batches import split
 from horovod_dpsgd.training import Batch
+from horovod_dpsgd.training.storage import earlier_runs
+from horovod_dpsgd.training.storage.data_changes import Samples
+from horovod_dpsgd.training.storage.data_record import ChatReading, TrainedSamples
 
 LOGITS_AT_ONCE = 256  # tokens whose logits exist at the same time in training
 
@@ -81,14 +86,18 @@ class ChatTask(LanguageTask):
         train, heldout, title = self._load_tokens(may_fetch)
         self.classes = train.vocabulary
         self.train = self._samples(train, "train")
-        checksums = np.array([zlib.crc32(sample) for sample in self.train])
-        self.checksum = int(key_of(checksums.tolist())[:8], 16)
+        checksums = [zlib.crc32(sample) for sample in self.train]
+        self.checksum = int(key_of(checksums)[:8], 16)
         if heldout:
             self.heldout = self._samples(heldout, self.options.heldout)
         else:
-            chosen = self._choose_heldout(checksums)
+            joins_copies = "unrecorded_splits" not in self.recipe.legacy
+            chosen = chat_splits.held_out(self.train, self.recipe.chat_version, HELD_OUT, joins_copies)
             self.heldout = self.train[chosen]
             self.train = np.delete(self.train, chosen)
+        self.earlier = self.data_record.earlier if self.data_record else earlier_runs.trained_before(self.recipe)
+        if self.earlier:
+            self._hold_out_untrained(self.earlier, has_own_split=heldout is None)
         self.samples = len(self.train)
         self.recipe.steps_per_epoch(self.samples)  # raises if they do not fill a batch
 
@@ -106,17 +115,49 @@ class ChatTask(LanguageTask):
         if may_fetch:
             self.say(f"the first sample, with the trained tokens in [[ ]]: {self.marked(self.train[0])!r}")
 
-    def _choose_heldout(self, checksums: np.ndarray) -> np.ndarray:
-        """Return the indices of the conversations to hold out: those with the lowest checksums, and their copies.
+    def _hold_out_untrained(self, earlier: TrainedSamples, has_own_split: bool) -> None:
+        """Change the split if it holds out conversations that the weights of `init_from` were trained on."""
+        everything = np.concatenate([self.train, self.heldout])
+        is_heldout = np.arange(len(everything)) >= len(self.train)
+        no_names = np.full(len(everything), b"")
+        one_class = np.zeros(len(everything), np.int64)
+        samples = Samples((), no_names, one_class, chat_splits.digests(everything), is_heldout)
 
-        Unlike the end of a sorted file, they are a fair sample.
-        """
-        count = math.ceil(HELD_OUT * len(checksums))
-        chosen = checksums.argsort(kind="stable")[:count]
-        with_copies = np.flatnonzero(np.isin(checksums, checksums[chosen]))
-        if "unrecorded_splits" not in self.recipe.legacy and len(chosen) < len(with_copies) < len(checksums):
-            return with_copies
-        return chosen
+        trained = TrainedSamples(unrecorded=earlier.unrecorded)
+        for reading in earlier.chat_readings:
+            trained = trained.union(TrainedSamples(self._recognize(earlier, reading, has_own_split)))
+        share = is_heldout.mean() if has_own_split else None
+        is_untrained, remarks = untrained.hold_out(samples, trained, np.empty(0, np.uint64), share)
+        for remark in remarks:
+            self.say(remark)
+        if not np.array_equal(is_untrained, is_heldout):
+            self.train = everything[~is_untrained]
+            self.heldout = everything[is_untrained]
+            # A host of an elastic job that lacks the earlier run has the usual split, and must get a warning
+            self._token_checksums += (key_of(np.flatnonzero(is_untrained).tolist()),)
+
+    def _recognize(self, earlier: TrainedSamples, reading: ChatReading, has_own_split: bool) -> np.ndarray:
+        """Return the digests of the conversations here that an earlier run, which read them so, was trained on."""
+        size = reading.block_size or DataOptions().block_size
+        found = [each for each in self._conversations(reading.version) if chat_splits.has_answer(each[:size])]
+        as_read = [each[:size] for each in found]
+        was_trained = earlier.includes(chat_splits.digests(as_read, reading.version))
+        if has_own_split and reading.recorded in (0, RECORDED):  # its record lacks some, so repeat its split
+            was_held_out = np.zeros(len(found), bool)
+            was_held_out[chat_splits.held_out(as_read, reading.version, HELD_OUT)] = True
+            was_trained |= ~was_held_out
+        return chat_splits.digests(each[: self.options.block_size] for each in compress(found, was_trained))
+
+    def _conversations(self, chat_version: int) -> list[np.ndarray]:
+        """Return all conversations of the run's files, whole, and with the masks of this version."""
+        assert self.files and isinstance(self.tokenizing, ExistingTokenizer)
+        found = []
+        for part, text in (("train", self.files.train), (self.files.split, self.files.heldout)):
+            if text:
+                records = dialogues.select(text, self.options.columns(), self.tokenizing, chat_version)
+                tokens = token_files.load(records, self.tokenizing, f"{self.recipe.task}-{part}", verify=False)
+                found += chat_splits.conversations(tokens)
+        return found
 
     def _count_predicted_tokens(self) -> np.ndarray:
         """Return how often each token occurs in the answers of the evaluated conversations."""
@@ -126,9 +167,8 @@ class ChatTask(LanguageTask):
     def _samples(self, tokens: Tokens, part: str) -> np.ndarray:
         """Return the truncated conversations that have an answer, as an array of views of the mapped file."""
         size = self.options.block_size
-        starts = np.flatnonzero(tokens.numbers >= FIRST)
-        conversations = np.split(np.asarray(tokens.numbers), starts)[1:]  # nothing precedes the first start
-        kept = [sample[:size] for sample in conversations if (sample[:size] & ANSWER).any()]
+        conversations = chat_splits.conversations(tokens)
+        kept = [sample[:size] for sample in conversations if chat_splits.has_answer(sample[:size])]
 
         truncated = sum(len(sample) > size for sample in conversations)
         left_out = len(conversations) - len(kept)
@@ -148,6 +188,10 @@ class ChatTask(LanguageTask):
             piece = self._tokenizer.decode([number & TOKEN for number in numbers])
             text += f"[[{piece}]]" if is_answer else piece
         return text
+
+    def digests(self, samples: np.ndarray) -> np.ndarray:
+        """All conversations are recorded, so that a run that starts from this one holds out none of them."""
+        return chat_splits.digests(samples, self.recipe.chat_version)
 
     def known_by(self) -> dict[str, float]:
         return {"samples": self.samples, "checksum": self.checksum}

@@ -39,7 +39,7 @@ from horovod_dpsgd.training import Batch, Order, Recipe, Score
 from horovod_dpsgd.training.recorded_task import ChecksummedTask
 from horovod_dpsgd.training.shardable_task import ModelSize, ShardableTask
 from horovod_dpsgd.training.storage import trained_tokens
-from horovod_dpsgd.training.storage.data_record import DataRecord, digest
+from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples, digest
 
 EVALUATION_LOGITS = {"cpu": 2**24, "cuda": 2**28}  # in a held-out batch
 SYNTHETIC_VOCABULARY = 28_996  # if the recipe does not set data_options.vocabulary
@@ -108,6 +108,7 @@ class LanguageTask(ShardableTask, ChecksummedTask):
     records: dialogues.Dialogues | None = None  # the training text, if it consists of conversations
     tokenizing: TokenizerSource | None = None  # None for synthetic text
     files: SplitFiles | None = None
+    earlier: TrainedSamples | None = None  # what the weights of `init_from` were trained on, if the split depends on it
     heldout_has_changed = False  # since the run began
     tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
     own_network: OwnLanguageModel | None = None
@@ -136,7 +137,8 @@ class LanguageTask(ShardableTask, ChecksummedTask):
         if "unbounded_evaluations" not in recipe.legacy:
             limit = self.options.interim_samples
             self.interim_samples = interim.size(recipe, limit, len(self.evaluated), "samples", self.say)
-        if self.data_record and not np.array_equal(self.data_record.heldout.digests, digests(self.heldout)):
+        recorded = self.data_record.heldout.digests[:RECORDED] if self.data_record else None
+        if recorded is not None and not np.array_equal(recorded, self.digests(self.heldout[:RECORDED])):
             self.heldout_has_changed = True
             self.say("warning: the held-out text has changed since the run began, so its losses cannot be compared")
         self._choose_model(may_fetch)
@@ -299,11 +301,15 @@ class LanguageTask(ShardableTask, ChecksummedTask):
             raise DataError(f"{part}: {len(tokens.numbers)} tokens are not enough for a block of {size}: {advice}")
         return tokens.numbers[: blocks * size].reshape(blocks, size)
 
+    def digests(self, samples: np.ndarray) -> np.ndarray:
+        """Return a digest of each of the first `RECORDED` samples."""
+        return np.fromiter((digest(sample.tobytes()) for sample in np.asarray(samples[:RECORDED])), np.uint64)
+
     def save_data_record(self, folder: Path) -> None:
         if self.files and not self.data_record:
-            train = self.files.part("train", digests(self.train))
-            heldout = self.files.part("heldout", digests(self.heldout))
-            DataRecord((), train, heldout).save(folder)
+            train = self.files.part("train", self.digests(self.train))
+            heldout = self.files.part("heldout", self.digests(self.heldout))
+            DataRecord((), train, heldout, earlier=self.earlier).save(folder)
 
     def checksum_of_contents(self) -> str:
         return " ".join(self._token_checksums)
@@ -482,11 +488,6 @@ class LanguageTask(ShardableTask, ChecksummedTask):
 
     def describe_heldout(self, figures: dict[str, Any]) -> str:
         return f"perplexity {figures['perplexity']:.5g}"
-
-
-def digests(samples: np.ndarray) -> np.ndarray:
-    """Return a digest of each of the first `RECORDED` samples."""
-    return np.fromiter((digest(sample.tobytes()) for sample in np.asarray(samples[:RECORDED])), np.uint64)
 
 
 def _largest_token(tokens: Tokens) -> int:

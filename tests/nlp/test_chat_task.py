@@ -1,5 +1,7 @@
 """Each conversation is one sample, and only its answers are trained on."""
 
+import shutil
+
 import pytest
 import torch
 from conftest import HUNG, REPOSITORY, error_line, run
@@ -12,6 +14,8 @@ from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.loading.chat_template import Conversation
 from benchmarks.nlp.loading.messages import exchange
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.training.storage.data_record import DataRecord
+from horovod_dpsgd.training.storage.own_files import RECORDS
 from horovod_dpsgd.training.task import split
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -53,6 +57,57 @@ def test_preparing_a_chat_takes_time_linear_in_its_length(tmp_path, monkeypatch,
     spans = conversation.spans(range(1, len(chat), 2), ("</s>",))
     assert [conversation.text[slice(*span)] for span in spans] == ["a</s>"] + ["c</s>"] * 100
     assert sum(rendered) < 10 * len(chat)
+
+
+SPACED = TEMPLATE.replace(":{{ m.content", ": {{ m.content")  # `chat_version` 1 does not train that space
+SUMS = [{"prompt": f"{number}+1", "completion": f"is {number + 1}, I think"} for number in range(100, 220)]
+
+
+def started(folder, earlier, name, chat_version, block_size, init_from=None):
+    """Returns the task of a new run on the same file, and stores what the run would."""
+    options = earlier.recipe.data_options | {"block_size": block_size}
+    keys = {"chat_version": chat_version, "data_options": options, "init_from": init_from and folder / init_from}
+    task = ChatTask(earlier.recipe.model_copy(update=keys))
+    (folder / name / RECORDS).mkdir(parents=True)
+    (folder / name / "config.yaml").write_text(task.recipe.text())
+    task.save_data_record(folder / name / RECORDS)
+    return task
+
+
+def questions(task):
+    return {task.marked(sample)[:8] for sample in task.heldout}
+
+
+def test_the_split_does_not_depend_on_the_masks(tmp_path):
+    def held_out(weight):
+        chats = [[FIRST[0] | {"content": f"{n:05}"}, FIRST[1] | {"weight": weight}, *SECOND] for n in range(60)]
+        (tmp_path / str(weight)).mkdir()
+        return questions(chat_task(tmp_path / str(weight), [{"messages": chat} for chat in chats]))
+
+    assert held_out(0) == held_out(1)
+
+
+@pytest.mark.parametrize(("version", "block_size", "recorded"), [(1, 64, 114), (2, 20, 114), (3, 20, 114), (1, 64, 70)])
+def test_a_run_holds_out_only_what_its_initial_weights_have_not_seen(
+    tmp_path, monkeypatch, version, block_size, recorded
+):
+    """Earlier releases recorded only the first samples."""
+    fresh = chat_task(tmp_path, SUMS, SPACED)
+    first = started(tmp_path, fresh, "first", version, block_size)
+    assert len(questions(first)) == 6 and questions(first) != questions(fresh)
+    if recorded < first.samples:
+        monkeypatch.setattr(chat_module, "RECORDED", recorded)
+        record = DataRecord.load(tmp_path / "first")
+        train = record.train._replace(digests=record.train.digests[:recorded])
+        record._replace(train=train).save(tmp_path / "first" / RECORDS)
+    second = started(tmp_path, fresh, "second", 3, 64, init_from="first")
+    assert questions(second) == questions(first)
+
+    shutil.rmtree(tmp_path / "first")
+    second.recipe.stored_run = tmp_path / "second"
+    resumed = ChatTask(second.recipe)
+    assert questions(resumed) == questions(first) and not resumed.heldout_has_changed
+    assert questions(started(tmp_path, fresh, "third", 3, 30, init_from="second")) == questions(first)
 
 
 def test_named_columns_are_read_and_cuts_are_counted(tmp_path, capsys):

@@ -23,7 +23,7 @@ from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.generation import Continuation
 from benchmarks.nlp.inference.spelling import Spelling
 from benchmarks.nlp.inference.text_model import TextModel
-from benchmarks.nlp.language_task import RECORDED, DataOptions, LanguageTask, digests
+from benchmarks.nlp.language_task import RECORDED, DataOptions, LanguageTask
 from benchmarks.nlp.loading import corpora, dialogues, layouts, messages, token_files
 from benchmarks.nlp.loading.split_files import paths_of
 from benchmarks.nlp.loading.texts import Part, as_tokenized, line_parts
@@ -130,7 +130,7 @@ class LanguageModel(TextModel):
         summary = task.describe_heldout(figures) + (f", {bits:.4f} bits per byte" if size else "")
         figures |= {"bits_per_byte": bits, "tokens": tokens, "bytes": size or None}
         samples = task.train if part == "train" else task.heldout[task.evaluated[:RECORDED]]
-        trained_on = count_among(digests(samples), self.record.train.digests) if self.record else 0
+        trained_on = count_among(task.digests(samples), self.record.train.digests) if self.record else 0
         return Evaluation(data, f"{summary} ({tokens:,} tokens scored)", figures, trained_on=trained_on)
 
     # ---- predict ----

@@ -21,8 +21,8 @@ ADOPTED = (*MEETING_KEYS, "chat_version")  # a host without the run's recipe can
 MAY_DIFFER = FREE | {*ADOPTED, "device", "amp", "compile", "init_from"}
 SETTLED_LATER = {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # so a learner that trains has other values
 BEGUN_WITHOUT_RUN = (
-    "the job has begun without this host's run, whose chat masks may not fit it. To continue that run, start this host "
-    "first, or pass --set chat_version=%d on all hosts"
+    "the job has begun without this host's run, whose masks and split may not fit it. To continue that run, start "
+    "this host first, or pass --set chat_version=%d on all hosts"
 )
 
 

@@ -82,6 +82,20 @@ class Part(NamedTuple):
     digests: np.ndarray
 
 
+class ChatReading(NamedTuple):
+    """How a run has turned conversations into samples, on which their digests depend.
+
+    Attributes:
+        version: Its `chat_version`.
+        block_size: The option, or None for the default.
+        recorded: The number of training samples in its record.
+    """
+
+    version: int
+    block_size: int | None
+    recorded: int
+
+
 class TrainedSamples(NamedTuple):
     """The samples that some weights were trained on, by one run or by several in turn.
 
@@ -89,11 +103,13 @@ class TrainedSamples(NamedTuple):
         digests: Uint64, of their contents.
         names: Their paths, as in `Part`. Only runs that have not read all samples add them.
         unrecorded: The runs whose samples are missing here, because they have no record.
+        chat_readings: Those of the runs on conversations.
     """
 
     digests: np.ndarray = np.empty(0, np.uint64)
     names: np.ndarray = np.empty(0, bytes)
     unrecorded: tuple[str, ...] = ()
+    chat_readings: tuple[ChatReading, ...] = ()
 
     @classmethod
     def of(cls, train: Part) -> TrainedSamples:
@@ -109,7 +125,8 @@ class TrainedSamples(NamedTuple):
     def union(self, other: TrainedSamples) -> TrainedSamples:
         digests = np.union1d(self.digests, other.digests)
         names = np.union1d(self.names, other.names)
-        return TrainedSamples(digests, names, self.unrecorded + other.unrecorded)
+        readings = tuple(dict.fromkeys(self.chat_readings + other.chat_readings))
+        return TrainedSamples(digests, names, self.unrecorded + other.unrecorded, readings)
 
     def includes(self, digests: np.ndarray, names: np.ndarray | None = None) -> np.ndarray:
         """Return a mask of the samples with these digests and names that were trained on."""
@@ -162,6 +179,7 @@ class DataRecord(NamedTuple):
             arrays[f"{name}_digests"] = part.digests
         if self.earlier:
             about["unrecorded"] = self.earlier.unrecorded
+            about["chat_readings"] = self.earlier.chat_readings
             arrays["earlier_digests"] = self.earlier.digests
             arrays["earlier_names"] = self.earlier.names
         content = io.BytesIO()
@@ -180,7 +198,9 @@ class DataRecord(NamedTuple):
 
             earlier = None
             if "earlier_digests" in stored:
-                earlier = TrainedSamples(stored["earlier_digests"], stored["earlier_names"], tuple(about["unrecorded"]))
+                readings = tuple(ChatReading(*each) for each in about.get("chat_readings", ()))
+                unrecorded = tuple(about["unrecorded"])
+                earlier = TrainedSamples(stored["earlier_digests"], stored["earlier_names"], unrecorded, readings)
             classes = tuple(about["classes"])
             return cls(classes, read_part("train"), read_part("heldout"), tuple(about["tables"]), earlier)
 

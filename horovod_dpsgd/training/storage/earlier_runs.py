@@ -11,7 +11,7 @@ from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.config.recipe import Legacy, Recipe
 from horovod_dpsgd.training.startup.task_checks import warn_once
 from horovod_dpsgd.training.storage import saved_model
-from horovod_dpsgd.training.storage.data_record import PROBES, DataRecord, TrainedSamples, file_digest
+from horovod_dpsgd.training.storage.data_record import PROBES, ChatReading, DataRecord, TrainedSamples, file_digest
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 # These decide on the classes, the split and the network, which the weights of a run depend on
@@ -104,11 +104,14 @@ def trained_samples(place: Path) -> TrainedSamples:
 def _read(run: Path) -> tuple[TrainedSamples, Path | None]:
     """Return the samples that a run has recorded, and the earlier run that has the rest, if any. Raises UserError."""
     record = DataRecord.load(run)
-    if record and record.earlier:
-        return TrainedSamples.of(record.train).union(record.earlier), None
     recipe = recipe_file.load(str(run / CONFIG), run, {}, elsewhere=True)
     if record:
-        return TrainedSamples.of(record.train), recipe.init_from
-    if recipe.synthetic:
-        return TrainedSamples(), recipe.init_from
-    return TrainedSamples(unrecorded=(str(run),)), recipe.init_from
+        trained = TrainedSamples.of(record.train)
+    else:
+        trained = TrainedSamples(unrecorded=() if recipe.synthetic else (str(run),))
+    if "chat" in recipe.task:
+        reading = ChatReading(recipe.chat_version, recipe.data_options.get("block_size"), len(trained.digests))
+        trained = trained._replace(chat_readings=(reading,))
+    if record and record.earlier:
+        return trained.union(record.earlier), None
+    return trained, recipe.init_from
