@@ -138,7 +138,7 @@ class ChatTask(LanguageTask):
 
     def _recognize(self, earlier: TrainedSamples, reading: ChatReading, has_own_split: bool) -> np.ndarray:
         """Return the digests of the conversations here that an earlier run, which read them so, was trained on."""
-        size = reading.block_size or DataOptions().block_size
+        size = reading.block_size or DataOptions.model_fields["block_size"].default
         found = [each for each in self._conversations(reading.version) if chat_splits.has_answer(each[:size])]
         as_read = [each[:size] for each in found]
         was_trained = earlier.includes(chat_splits.digests(as_read, reading.version))

@@ -78,7 +78,7 @@ def _pass_on_timeouts() -> None:
         process_group.set_timeout(kwargs.get("timeout"))
         start_state(state, *args, **kwargs)
 
-    TrainingArguments.__post_init__ = with_ddp_timeout  # type: ignore[method-assign, assignment]
+    TrainingArguments.__post_init__ = with_ddp_timeout  # type: ignore[method-assign]
     PartialState.__init__ = with_timeout
 
 

@@ -104,7 +104,7 @@ def set_default_timeout(timeout: timedelta) -> None:
     """Change the timeout of the default process group. In older releases, such as 2.4, gloo keeps its first one."""
     name = "set_timeout" if hasattr(distributed_c10d, "set_timeout") else "_set_pg_timeout"
     private(distributed_c10d, name, "pass on the script's timeout")(timeout)
-    store = default_store()  # where NCCL waits in its first call. This library uses it too, and may need longer
+    store: Any = default_store()  # where NCCL waits in its first call. This library uses it too, and may need longer
     store.set_timeout(max(timeout, store.timeout))
 
 
