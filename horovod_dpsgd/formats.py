@@ -2,7 +2,7 @@
 
 from horovod_dpsgd.errors import DataError
 
-FORMAT = 23
+FORMAT = 24
 
 
 def check_known(found: object, origin: str) -> int:

@@ -63,6 +63,7 @@ def test_the_last_value_wins(words):
         (20, 2, "--init-from {run} --output {run}", (2, 1)),
         (21, 2, "--output {run} --resume auto", (2, 1)),
         (21, 3, "--output {run} --resume auto", (2, 2)),
+        (22, 2, "--output {run} --resume auto", (2, 2)),
     ],
 )
 def test_a_stored_recipe_keeps_its_masks_unless_a_new_run_inherits_it(
