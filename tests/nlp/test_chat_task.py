@@ -82,7 +82,8 @@ def test_the_split_does_not_depend_on_the_masks(tmp_path):
     def held_out(weight):
         chats = [[FIRST[0] | {"content": f"{n:05}"}, FIRST[1] | {"weight": weight}, *SECOND] for n in range(60)]
         (tmp_path / str(weight)).mkdir()
-        return questions(chat_task(tmp_path / str(weight), [{"messages": chat} for chat in chats]))
+        task = chat_task(tmp_path / str(weight), [{"messages": chat} for chat in chats])
+        return questions(ChatTask(task.recipe.model_copy(update={"chat_version": 3})))
 
     assert held_out(0) == held_out(1)
 
@@ -92,7 +93,7 @@ def test_a_run_holds_out_only_what_its_initial_weights_have_not_seen(
     tmp_path, monkeypatch, version, block_size, recorded
 ):
     """Earlier releases recorded only the first samples."""
-    fresh = chat_task(tmp_path, SUMS, SPACED)
+    fresh = started(tmp_path, chat_task(tmp_path, SUMS, SPACED), "fresh", 3, 64)
     first = started(tmp_path, fresh, "first", version, block_size)
     assert len(questions(first)) == 6 and questions(first) != questions(fresh)
     if recorded < first.samples:

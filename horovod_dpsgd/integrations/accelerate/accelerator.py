@@ -274,11 +274,11 @@ class DecentralizedAccelerator(Accelerator):
         with self._saves.weights("get_state_dict()"):
             return copy.deepcopy(super().get_state_dict(model, unwrap))
 
-    def save_model(self, model: nn.Module, *args: Any, **kwargs: Any) -> None:
+    def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save the mean of the learners, if every rank calls it."""
-        unprepared.check_save(model)
+        unprepared.check_save([args, kwargs])
         with self._saves.weights("save_model()"):
-            super().save_model(model, *args, **kwargs)
+            super().save_model(*args, **kwargs)
 
     def save_state(self, output_dir: str | None = None, *args: Any, **kwargs: Any) -> Any:
         """Save the mean, and the state that each learner needs to resume exactly, if every rank calls it."""

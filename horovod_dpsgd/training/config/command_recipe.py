@@ -20,7 +20,7 @@ from horovod_dpsgd.training.storage import earlier_runs, saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 NOT_KEYS = ("recipe", "output", "resume", "resume_average", "set")  # all other options set the key of their name
-NEW_CHAT_VERSION = Recipe.model_fields["chat_version"].default
+NEW_CHAT_VERSION = 3  # of a new run that names none
 
 
 def recipe_of(argv: Sequence[str], recipe_folder: Path) -> Recipe:
@@ -75,6 +75,8 @@ def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, els
         default = str(earlier / CONFIG)
         overrides = not_inherited | overrides
     recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)
+    if "chat_version" not in recipe.model_fields_set:
+        recipe.chat_version = NEW_CHAT_VERSION
     if recipe.init_from and not refuses_legacy:
         inherited = earlier_runs.inherited_legacy(recipe.init_from, recipe)
         recipe.legacy = recipe.legacy + [name for name in inherited if name not in recipe.legacy]

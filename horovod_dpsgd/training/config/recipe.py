@@ -84,7 +84,7 @@ class Recipe(BaseModel):
     model_options: dict[str, Any] = {}
     data_options: dict[str, Any] = {}
     data_version: Literal[1, 2] = 2  # how tasks prepare their data; a run keeps the version that it began with
-    chat_version: Literal[1, 2, 3] = 3  # the same, for the masks of conversations, and which are held out
+    chat_version: Literal[1, 2, 3] = 2  # the same, for the masks of conversations, and which are held out
     data_dir: Path | None = None
     synthetic: bool = False  # random data of the task's shapes, to measure speed
     init_from: Path | None = None  # an earlier run, whose mean weights this one starts from

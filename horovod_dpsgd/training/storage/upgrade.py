@@ -70,7 +70,6 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         19: partial(_recipe_to_19, origin),
         20: _recipe_to_20,
         22: _recipe_to_22,
-        24: _recipe_to_24,
     }
     return _apply(steps, keys, origin)
 
@@ -137,10 +136,6 @@ def _recipe_to_22(keys: Keys) -> Keys:
     if keys.get("data_version") == 3:  # format 21's name for these two values
         return keys | {"data_version": 2, "chat_version": 2}
     return {"chat_version": 1} | keys
-
-
-def _recipe_to_24(keys: Keys) -> Keys:
-    return {"chat_version": 2} | keys
 
 
 def _recipe_in_result(run: Path) -> Keys:

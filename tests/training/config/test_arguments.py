@@ -53,6 +53,7 @@ def test_the_last_value_wins(words):
     ("number", "data_version", "words", "expected"),
     [
         (20, 2, "--init-from {run}", (2, 3)),
+        (20, 2, "--recipe mnist", (2, 3)),
         (20, 1, "--init-from {run}", (1, 3)),  # the weights need its tokens
         (20, 2, "--init-from {run} --set chat_version=1", (2, 1)),
         (20, 2, "--init-from {run} --recipe {run}/config.yaml", (2, 1)),
