@@ -222,6 +222,21 @@ def test_weight_decay_keeps_its_strength_in_all_directions(lr):
     torch.testing.assert_close(learners[1].weight - learners[0].weight, 0.98**20 * shift)
 
 
+def test_weights_that_share_their_memory_are_corrected_once(monkeypatch):
+    monkeypatch.setattr(sharp_directions, "FADING_RATE", 0)
+    model = nn.ParameterList([noise(1, OUTPUTS, INPUTS)] * 2)
+    optimizer = optim.SGD(model.parameters(), lr=1)
+    rule = SharpDirections(optimizer, model)
+    gradient = torch.outer(noise(0, OUTPUTS), SHARP)
+    for _ in range(2):
+        before = model[0].detach().clone()
+        model[0].grad = model[1].grad = gradient
+        rule.before_update()
+        optimizer.step()
+        rule.after_update([Update(2, lr=1)] * 2)
+    torch.testing.assert_close(before - model[0], 2 * gradient / 4)
+
+
 def is_shortened(learner, step):
     """Takes a step, and compares it with that of a copy without the rule."""
     twin = Learner(copy.deepcopy(learner.model))

@@ -28,7 +28,7 @@ from torch.linalg import vector_norm
 
 from horovod_dpsgd.algorithms.rescaling.matrices import Matrix, is_dense, transposed_weights
 from horovod_dpsgd.parameters import scratch_elements
-from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
+from horovod_dpsgd.pytorch.dtensor import is_sharded, local, sum_over_shards
 from horovod_dpsgd.pytorch.masters import Masters
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.precision import full_precision
@@ -121,11 +121,12 @@ class SharpDirections:
             updates: One for each parameter, or None if the rule does not apply to it.
         """
         parameters = parameters_of(self._optimizer)
+        states = getattr(self._optimizer, "state", {})
         stepped = {}
         for i in self._matrices:
             update = updates[i]
             if update and is_dense(local(parameters[i].grad)):
-                stepped[i] = self._stepped(parameters[i], update)
+                stepped[i] = self._stepped(parameters[i], states.get(parameters[i], {}), update)
         for stack in self._stacks:
             stack.shorten([stepped.get(i) for i in stack.positions], self._before.pop(0))
         for i in stepped:
@@ -148,9 +149,9 @@ class SharpDirections:
             return self._masters.of[id(p)][1]
         return p
 
-    def _stepped(self, p: Tensor, update: Update) -> _Stepped:
+    def _stepped(self, p: Tensor, state: dict[str, Any], update: Update) -> _Stepped:
         gradient = local(p.grad)
-        momentum = local(self._optimizer.state.get(p, {}).get("exp_avg"))
+        momentum = local(state.get("exp_avg"))
         if not (is_dense(momentum) and momentum.is_floating_point() and _is_like(momentum, gradient)):
             momentum = gradient
         return _Stepped(local(self._weights_of(p)), gradient, momentum, update)
@@ -161,9 +162,14 @@ class SharpDirections:
         nbytes = sum(local(p).nbytes for p in parameters if is_dense(local(p)))
         gpu_piece = scratch_elements(nbytes, torch.float32) // 2  # two pieces may exist at once
         self._matrices = {}
+        taken = set()  # weights that are tied by their memory would be corrected twice
         for i, p in enumerate(parameters):
             matrix = Matrix.of(p, id(p) in transposed, CPU_PIECE if p.is_cpu else gpu_piece)
-            if matrix:
+            if not matrix:
+                continue
+            memory = id(p) if is_sharded(p) else p.data_ptr()
+            if memory not in taken:
+                taken.add(memory)
                 self._matrices[i] = matrix
         for i, estimates in list(self._estimates.items()):
             shape = estimates.last_update.shape[1], estimates.directions.shape[1]

@@ -38,4 +38,5 @@ class LateChanges:
 def _are_close(sample: Tensor, other: Tensor) -> Tensor:
     if sample.shape != other.shape or sample.dtype != other.dtype:  # the script has replaced the weights' memory
         return torch.tensor(False, device="cpu")
-    return torch.isclose(sample, other, rtol=ROUNDING, atol=ROUNDING, equal_nan=True).all()
+    change = (sample - other).abs_().sub_(other.abs(), alpha=ROUNDING)
+    return ~(change > ROUNDING).any()  # a mask of -inf gives NaN, which counts as unchanged
