@@ -64,7 +64,7 @@ class Planner:
 
     def _rates(self) -> Iterator[float | Tensor]:
         """Yield each parameter's learning rate, or 0 if the script has taken it out of the optimizer."""
-        rate_of = {}
+        rate_of: dict[Tensor, float | Tensor] = {}
         for group in self._optimizer.param_groups:
             rate_of |= dict.fromkeys(group["params"], 1 if group.get("lr") is None else group["lr"])
         for p in self._parameters:

@@ -4,7 +4,7 @@ import argparse
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 import torch
 
@@ -20,7 +20,7 @@ from horovod_dpsgd.training.storage import earlier_runs, saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 NOT_KEYS = ("recipe", "output", "resume", "resume_average", "set")  # all other options set the key of their name
-NEW_CHAT_VERSION = 3  # of a new run that names none
+NEW_CHAT_VERSION: Final = 3  # of a new run that names none
 
 
 def recipe_of(argv: Sequence[str], recipe_folder: Path) -> Recipe:
