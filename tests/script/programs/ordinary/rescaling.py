@@ -13,6 +13,7 @@ import horovod_dpsgd as dpsgd
 from benchmarks.measurements.stacked.learners import SimulatedLearners
 from horovod_dpsgd.algorithms.rescaling import profiles, slow_momentum
 from tests.support import problems
+from tests.support.unlike_tensors import UnlikeTensors
 
 
 def rescaled(model: torch.nn.Module, **options) -> dpsgd.DecentralizedOptimizer:
@@ -133,3 +134,29 @@ def check_a_run_resumes_exactly_while_profiles_travel() -> None:
         runs.append(problems.flat(model))
         optimizer.close()
     assert torch.equal(runs[0], runs[1]) and torch.equal(runs[0], runs[2])
+
+
+def check_short_steps_resume_exactly_and_a_state_of_format_22_goes_on_without_them() -> None:
+    def trained(state: dict | None, steps: range, loads: bool = True) -> tuple[torch.Tensor, dict]:
+        model = UnlikeTensors()
+        optimizer = dpsgd.DecentralizedOptimizer(torch.optim.AdamW(model.parameters()), model, rescale_updates=True)
+        if state and loads:
+            optimizer.load_state_dict(copy.deepcopy(state))
+        model.train_steps(optimizer, steps, learners.rank)
+        saved = copy.deepcopy(optimizer.state_dict())
+        optimizer.close()
+        return model.table(), saved
+
+    def count_matrices(state: dict) -> int:
+        return len(state["decentralized"]["rescaling"]["sharp_directions"]["matrices"])
+
+    whole, _ = trained(None, range(8))
+    _, state = trained(None, range(6))
+    assert count_matrices(state) == 24
+    assert torch.equal(trained(state, range(6, 8))[0], whole)
+
+    state["decentralized"]["format"] = 22
+    del state["decentralized"]["rescaling"]["sharp_directions"]
+    for loads in (True, learners.rank == 0):
+        _, state = trained(state, range(1), loads)
+        assert count_matrices(state) == 0
