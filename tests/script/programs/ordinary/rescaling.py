@@ -158,5 +158,5 @@ def check_short_steps_resume_exactly_and_a_state_of_format_22_goes_on_without_th
     state["decentralized"]["format"] = 22
     del state["decentralized"]["rescaling"]["sharp_directions"]
     for loads in (True, learners.rank == 0):
-        _, state = trained(state, range(1), loads)
+        _, state = trained(state, range(2), loads)  # a learner that takes rank 0's weights leaves out one update
         assert count_matrices(state) == 0
