@@ -29,17 +29,17 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 from horovod_dpsgd.training.config import recipe_file
-from horovod_dpsgd.training.storage import (
+from horovod_dpsgd.training.storage.export import (
     base_files,
+    base_layout,
     merged_model,
     model_folder,
-    portable_files,
     safetensors_file,
     saved_model,
     tokenizer_files,
 )
+from horovod_dpsgd.training.storage.export.saved_model import SavedModel
 from horovod_dpsgd.training.storage.run_log import CONFIG
-from horovod_dpsgd.training.storage.saved_model import SavedModel
 
 
 def main() -> None:
@@ -88,7 +88,7 @@ def _find_base(saved: SavedModel, output: Path) -> dict[str, base_files.Part]:
     sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
     has_name_of_weights = output.name == "model.safetensors" or output.match("model*-of-*.safetensors")
     folder = output.parent if has_name_of_weights else output
-    if folder.resolve() in sources and portable_files.has_weights(folder) and not _is_own_export(folder, saved.run):
+    if folder.resolve() in sources and base_layout.has_weights(folder) and not _is_own_export(folder, saved.run):
         raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
     return base
 
@@ -136,7 +136,7 @@ def _write(
     """
     single_file = _is_single_file(output)
     if run and not single_file:
-        portable_files.check_target(run / model_folder.FOLDER, output)
+        base_layout.check_target(run / model_folder.FOLDER, output)
         output, keys = model_folder.copy(run, output)
         missing = set(keys.values()) - weights.keys()
         if missing:
@@ -153,7 +153,7 @@ def _write(
     if run and (code or not single_file):
         folder = model_folder.files_beside(output) if single_file else output.parent
         try:
-            portable_files.rewrite(run / model_folder.FOLDER, folder, base, dtype)
+            base_layout.rewrite(run / model_folder.FOLDER, folder, base, dtype)
             code = tokenizer_files.rewrite(run / model_folder.FOLDER, folder, base.get("tokenizer"), code)
         except OSError as error:
             raise UserError(f"cannot write {folder}: {error}") from error

@@ -74,8 +74,19 @@ MOVES = {
         "alike=consistency batch_norm cli consistency device initial_model kernels start task_checks trial_step"
     ),
     ("horovod_dpsgd.training", "horovod_dpsgd.training.storage"): (
-        "best_model checkpoint frozen_base model_folder own_files run_folder run_log saved_model script_checkpoint "
-        "transformers_layout upgrade"
+        "best_model frozen_base own_files=user_files run_folder run_log upgrade"
+    ),
+    ("horovod_dpsgd.training", "horovod_dpsgd.training.storage.checkpoints"): "checkpoint script_checkpoint",
+    ("horovod_dpsgd.training", "horovod_dpsgd.training.storage.export"): "model_folder saved_model transformers_layout",
+    ("horovod_dpsgd.training.storage", "horovod_dpsgd.job"): "disks",
+    ("horovod_dpsgd.training.storage", "horovod_dpsgd.training.storage"): "own_files=user_files",
+    ("horovod_dpsgd.training.storage", "horovod_dpsgd.training.storage.checkpoints"): (
+        "checkpoint common_checkpoint=search common_tensors=learner_tensors manifest script_checkpoint shard_files "
+        "state_means"
+    ),
+    ("horovod_dpsgd.training.storage", "horovod_dpsgd.training.storage.export"): (
+        "adapters base_files merged_model model_folder portable_files=base_layout safetensors_file saved_model "
+        "tokenizer_files trained_tokens transformers_layout whisper_files"
     ),
     ("benchmarks", "benchmarks"): "experiments=paper instruments=paper.landscape",
     ("benchmarks", "benchmarks.common"): "cache early lora network_source options",

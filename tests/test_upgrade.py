@@ -11,7 +11,7 @@ from horovod_dpsgd import upgrade
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.formats import FORMAT, check_known
 from horovod_dpsgd.integrations.resuming import load_own
-from horovod_dpsgd.training.storage import script_checkpoint
+from horovod_dpsgd.training.storage.checkpoints import script_checkpoint
 
 NEWER = {"state": {}, "decentralized": {"format": FORMAT + 1}}  # nothing else is known of such a state
 

@@ -32,8 +32,8 @@ from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import saved_model
 from horovod_dpsgd.training.storage.data_record import count_among
+from horovod_dpsgd.training.storage.export import saved_model
 
 SETS = {"valid": "validation", "test": "test"}
 

@@ -23,7 +23,7 @@ from horovod_dpsgd.pytorch.batches import split
 from horovod_dpsgd.system.processes import environment_size
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Recipe, Score, Task
-from horovod_dpsgd.training.storage import adapters
+from horovod_dpsgd.training.storage.export import adapters
 
 # A batch is decoded until its last text ends. A CPU gains too little from a large one to pay for that
 WINDOWS_AT_ONCE = {"cpu": 2, "cuda": 8}

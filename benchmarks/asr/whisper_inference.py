@@ -25,7 +25,8 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.evaluation import evaluate_together
-from horovod_dpsgd.training.storage import earlier_runs, model_folder
+from horovod_dpsgd.training.storage import earlier_runs
+from horovod_dpsgd.training.storage.export import model_folder
 
 
 class Piece(NamedTuple):

@@ -12,7 +12,7 @@ from torch import Tensor
 from benchmarks.asr import pieces, whisper_loops
 from benchmarks.common import lora, pretrained
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.training.storage import transformers_layout
+from horovod_dpsgd.training.storage.export import transformers_layout
 
 ARCHITECTURE = "WhisperForConditionalGeneration"
 MULTILINGUAL_TOKENS = 51_865  # the models for English alone have one less

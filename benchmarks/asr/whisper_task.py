@@ -19,8 +19,9 @@ from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.recorded_task import RecordedTask
-from horovod_dpsgd.training.storage import earlier_runs, model_folder
+from horovod_dpsgd.training.storage import earlier_runs
 from horovod_dpsgd.training.storage.data_record import DataRecord
+from horovod_dpsgd.training.storage.export import model_folder
 
 UNUSABLE = "unusable.tsv"  # among the records of a run
 MOSTLY = 0.9  # of the transcripts

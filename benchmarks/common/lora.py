@@ -24,7 +24,7 @@ from benchmarks.common.options import Options
 from benchmarks.common.pretrained import LIBRARY_ERRORS
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.installed import require
-from horovod_dpsgd.training.storage import adapters, trained_tokens
+from horovod_dpsgd.training.storage.export import adapters, trained_tokens
 
 # Conv1D is GPT-2's linear layer. Other subclasses of Linear, such as routers, may not compute what an adapter assumes.
 # A stored run has adapters at these layers, so a new entry must not match any model that could be adapted without it

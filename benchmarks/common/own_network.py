@@ -27,9 +27,9 @@ from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import isolated, random_state
 from horovod_dpsgd.training.startup.task_checks import say_once, warn_once
-from horovod_dpsgd.training.storage import model_folder, saved_model
 from horovod_dpsgd.training.storage.earlier_code import PACKAGE, SOURCES, changed_files
-from horovod_dpsgd.training.storage.model_folder import LOADING, NETWORK_CHOICES
+from horovod_dpsgd.training.storage.export import model_folder, saved_model
+from horovod_dpsgd.training.storage.export.model_folder import LOADING, NETWORK_CHOICES
 
 TRIAL_BATCH = 2  # BatchNorm cannot train on less
 

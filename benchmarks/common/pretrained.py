@@ -18,7 +18,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.installed import require
-from horovod_dpsgd.training.storage import model_folder
+from horovod_dpsgd.training.storage.export import model_folder
 
 if TYPE_CHECKING:
     from transformers import PretrainedConfig

@@ -22,9 +22,10 @@ from horovod_dpsgd.training.evaluation import Advance, evaluate_together
 from horovod_dpsgd.training.same_heldout import HeldoutCheck, Sketches
 from horovod_dpsgd.training.startup import seeded
 from horovod_dpsgd.training.startup.cli import TaskFactory, make_task
-from horovod_dpsgd.training.storage import earlier_code, frozen_base, model_folder, run_folder, saved_model
+from horovod_dpsgd.training.storage import earlier_code, frozen_base, run_folder
 from horovod_dpsgd.training.storage.data_record import DataRecord
-from horovod_dpsgd.training.storage.saved_model import SavedModel
+from horovod_dpsgd.training.storage.export import model_folder, saved_model
+from horovod_dpsgd.training.storage.export.saved_model import SavedModel
 
 
 class Evaluation(NamedTuple):

@@ -11,7 +11,7 @@ from benchmarks.common.own_network import OwnNetwork
 from benchmarks.cv import models
 from benchmarks.cv.loading.preprocessing import Preprocessing
 from benchmarks.cv.models import from_timm
-from horovod_dpsgd.training.storage.model_folder import CLASSES
+from horovod_dpsgd.training.storage.export.model_folder import CLASSES
 
 
 @dataclass(frozen=True)

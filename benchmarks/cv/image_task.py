@@ -42,7 +42,7 @@ from horovod_dpsgd.training.startup.task_checks import check_classes
 from horovod_dpsgd.training.storage import earlier_runs
 from horovod_dpsgd.training.storage.data_changes import FEW_SAMPLES, FEW_SHARE
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples, count_among
-from horovod_dpsgd.training.storage.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS, saved_classes
+from horovod_dpsgd.training.storage.export.model_folder import ADAPTER_CONFIG, CLASS_CHECKSUMS, saved_classes
 
 log = logging.getLogger(__name__)
 

@@ -34,8 +34,9 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Task
-from horovod_dpsgd.training.storage import model_folder, run_folder, saved_model
+from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.data_record import DataRecord, are_complete, count_among
+from horovod_dpsgd.training.storage.export import model_folder, saved_model
 from horovod_dpsgd.training.task import to_device
 
 Tag = TypeVar("Tag")

@@ -14,7 +14,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.config.recipe import model_identity
-from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 HELD_OUT = "heldout"  # as a split: what the run has evaluated on, by its own rule and options

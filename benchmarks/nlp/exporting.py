@@ -17,7 +17,7 @@ from benchmarks.common.own_network import OwnNetwork
 from benchmarks.nlp.loading.tokenizing import END_OF_TEXT, FILE
 from benchmarks.nlp.models import hugging_face, transformer
 from horovod_dpsgd.system.files import write_json
-from horovod_dpsgd.training.storage import transformers_layout
+from horovod_dpsgd.training.storage.export import transformers_layout
 
 GENERATION_CONFIG = "generation_config.json"
 LOAD_GENERATION_CONFIG = "model.generation_config = GenerationConfig.from_pretrained(folder)\n"

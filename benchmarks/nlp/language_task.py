@@ -38,8 +38,8 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score
 from horovod_dpsgd.training.recorded_task import ChecksummedTask
 from horovod_dpsgd.training.shardable_task import ModelSize, ShardableTask
-from horovod_dpsgd.training.storage import trained_tokens
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples, digest
+from horovod_dpsgd.training.storage.export import trained_tokens
 
 EVALUATION_LOGITS = {"cpu": 2**24, "cuda": 2**28}  # in a held-out batch
 SYNTHETIC_VOCABULARY = 28_996  # if the recipe does not set data_options.vocabulary

@@ -11,7 +11,7 @@ from benchmarks.cv.mnist_task import MnistTask
 from horovod_dpsgd.report import table
 from horovod_dpsgd.report.runs import Run
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 
 def of_run(run: Run) -> float:

@@ -25,7 +25,7 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.config.recipe import shaping
 from horovod_dpsgd.training.startup.cli import INTERRUPTED_STATUS
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from horovod_dpsgd.training.storage.run_log import METRICS, RESULT
 
 REPOSITORY = Path(__file__).resolve().parents[2]

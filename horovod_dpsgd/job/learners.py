@@ -297,11 +297,15 @@ class Learners(Placement):
         return [value for rank, value in enumerate(self.gather(thing)) if self.shares_memory_with(rank)]
 
     def all_or_none(self, work: Callable[[], Result], what: str) -> Result:
-        """Return this rank's result of `work`. If `work` raises a UserError on any rank, raise it on all."""
+        """Return this rank's result of `work`. If `work` raises a UserError on any rank, raise it on all.
+
+        If only some hosts have that error, its message names them.
+        """
         outcome = _attempt(work)
-        for error in self.gather(outcome if isinstance(outcome, UserError) else None, what):
-            if error is not None:
-                raise error
+        errors = self.gather(outcome if isinstance(outcome, UserError) else None, what)
+        for error in filter(None, errors):
+            error.args = (self.first_problem([str(each or "") for each in errors]),)
+            raise error
         return cast(Result, outcome)
 
     def by_first(self, work: Callable[[], Result]) -> Result:

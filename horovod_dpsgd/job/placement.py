@@ -57,6 +57,14 @@ class Placement:
         """Return those of `ranks` that are on other nodes than this rank."""
         return [k for k in ranks if not self.shares_memory_with(k)]
 
+    def first_problem(self, problems: Sequence[str]) -> str:
+        """Return the first of the ranks' messages that is not empty, after its hosts unless all hosts have it."""
+        first = next(filter(None, problems), "")
+        hosts = dict.fromkeys(host for host, problem in zip(self.hosts, problems, strict=True) if problem == first)
+        if not first or hosts.keys() == set(self.hosts):
+            return first
+        return f"on {', '.join(hosts)}: {first}"
+
     def ring_all_reduce_bytes(self, nbytes: int, between_nodes: bool = False) -> int:
         """Return what a rank sends in a ring all-reduce of `nbytes`: 2 (n-1)/n of them, all to the next rank.
 

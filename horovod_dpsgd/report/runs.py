@@ -16,7 +16,8 @@ from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import WATCHING, Recipe, shaping
 from horovod_dpsgd.training.result import what_was_trained
-from horovod_dpsgd.training.storage import model_folder, upgrade
+from horovod_dpsgd.training.storage import upgrade
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import INTERRUPTED, METRICS, RESULT, whole_lines
 
 # Keys of a recipe that do not tell two settings apart: runs that differ only in these share a row.

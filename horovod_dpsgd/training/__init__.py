@@ -7,7 +7,7 @@ from horovod_dpsgd import lazily
 if TYPE_CHECKING:
     from horovod_dpsgd.training.config.recipe import Recipe
     from horovod_dpsgd.training.startup.cli import main
-    from horovod_dpsgd.training.storage import checkpoint
+    from horovod_dpsgd.training.storage.checkpoints import checkpoint
     from horovod_dpsgd.training.task import Batch, Order, Score, Task
 
 __all__ = ["Batch", "Order", "Recipe", "Score", "Task", "checkpoint", "main"]

@@ -6,6 +6,7 @@ from typing import Any
 
 import numpy as np
 
+from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.pytorch import timeline
@@ -16,8 +17,7 @@ from horovod_dpsgd.training.result import epochs_of, outcome_of, resources_of
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import initial_model
 from horovod_dpsgd.training.step import TrainingStep
-from horovod_dpsgd.training.storage import checkpoint
-from horovod_dpsgd.training.storage.disks import Disks
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from horovod_dpsgd.training.storage.run_log import INTERRUPTED
 from horovod_dpsgd.training.task import Task
 

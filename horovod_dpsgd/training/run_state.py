@@ -10,6 +10,7 @@ from torch import nn
 
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.formats import FORMAT
+from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.timeline import Timeline
 from horovod_dpsgd.training.config.from_recipe import make_schedule
@@ -20,7 +21,6 @@ from horovod_dpsgd.training.same_heldout import HeldoutCheck
 from horovod_dpsgd.training.startup.task_checks import check_classes
 from horovod_dpsgd.training.storage import earlier_code
 from horovod_dpsgd.training.storage.best_model import BestModel
-from horovod_dpsgd.training.storage.disks import Disks
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Task
 

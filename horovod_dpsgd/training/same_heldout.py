@@ -20,7 +20,8 @@ from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.heldout_sketch import Sketch, overlap
 from horovod_dpsgd.training.startup.task_checks import is_built_in, warn_once
-from horovod_dpsgd.training.storage import run_folder, saved_model, upgrade
+from horovod_dpsgd.training.storage import run_folder, upgrade
+from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.task import Task
 
 FILE = Path(run_folder.RECORDS, "heldout.json")

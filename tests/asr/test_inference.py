@@ -22,7 +22,7 @@ from benchmarks.asr.speech_task import SpeechTask, mask_frequencies
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.evaluation import evaluate_alone
-from horovod_dpsgd.training.storage import model_folder, saved_model
+from horovod_dpsgd.training.storage.export import model_folder, saved_model
 from horovod_dpsgd.training.storage.run_folder import read_result
 
 

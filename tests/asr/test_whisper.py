@@ -19,7 +19,8 @@ from benchmarks.asr.loading.windows import IGNORED
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.pytorch.batches import loss_divisors
-from horovod_dpsgd.training.storage import run_folder, saved_model
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage.export import saved_model
 
 pytest.importorskip("transformers")
 pytest.importorskip("peft")

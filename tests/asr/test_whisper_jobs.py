@@ -5,7 +5,7 @@ from conftest import HUNG, REPOSITORY, find_program, run
 from support.whisper import small_inputs
 
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage.export import saved_model
 
 pytest.importorskip("transformers")
 pytest.importorskip("peft")

@@ -26,7 +26,9 @@ from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.startup import seeded
-from horovod_dpsgd.training.storage import checkpoint, run_folder, saved_model
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.export import saved_model
 
 IMAGES = torch.linspace(-1, 1, 2 * 784).view(2, 1, 28, 28)
 NETWORK = """

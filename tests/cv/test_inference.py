@@ -16,7 +16,8 @@ from benchmarks.cv.tasks import TASKS
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.startup import initial_model
-from horovod_dpsgd.training.storage import best_model, saved_model
+from horovod_dpsgd.training.storage import best_model
+from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_folder import read_result
 
 COLORS = {"=red": (200, 0, 0), "blue": (0, 0, 200), "green": (0, 200, 0)}

@@ -13,7 +13,7 @@ from support.inference_commands import evaluate, predict, refusal, train
 from benchmarks import tasks
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training.config.command_recipe import recipe_of
-from horovod_dpsgd.training.storage import model_folder, saved_model
+from horovod_dpsgd.training.storage.export import model_folder, saved_model
 from horovod_dpsgd.training.storage.run_folder import read_result
 
 CONV_NET = REPOSITORY / "examples/own_network.py"

@@ -14,7 +14,7 @@ from support.pretrained import chat_task, exported, labelled, save_encoder, save
 from support.whisper import save_whisper, whisper_task, write_corpus
 
 from horovod_dpsgd import export
-from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage.export import saved_model
 
 pytestmark = pytest.mark.usefixtures("cache")
 TOKENS = torch.tensor([[5, 14, 16, 17, 4]])

@@ -15,7 +15,7 @@ from benchmarks.nlp.language_task import LanguageTask
 from export.language import TRAINING, save_base
 from horovod_dpsgd.export import _write
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.storage import model_folder
+from horovod_dpsgd.training.storage.export import model_folder
 
 transformers = pytest.importorskip("transformers")
 

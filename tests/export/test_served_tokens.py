@@ -19,7 +19,8 @@ from benchmarks.nlp.loading.messages import exchange
 from benchmarks.nlp.loading.tokenizing import ANSWER, TOKEN
 from horovod_dpsgd import export
 from horovod_dpsgd.training.config import recipe_file
-from horovod_dpsgd.training.storage import base_files, run_folder, tokenizer_files
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage.export import base_files, tokenizer_files
 
 pytestmark = pytest.mark.usefixtures("cache")
 SPECIAL = ["<unk>", "<pad>", "<s>", "</s>", "<q>", "<a>", "<think>"]

@@ -23,7 +23,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures
 from horovod_dpsgd.system.files import sha256
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 SCRIPT = REPOSITORY / "benchmarks/landscape.py"
 

@@ -15,7 +15,7 @@ from benchmarks.nlp.loading.chat_template import Conversation
 from benchmarks.nlp.loading.messages import exchange
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training.storage.data_record import DataRecord
-from horovod_dpsgd.training.storage.own_files import RECORDS
+from horovod_dpsgd.training.storage.user_files import RECORDS
 from horovod_dpsgd.training.task import split
 
 pytestmark = pytest.mark.usefixtures("cache")

@@ -27,7 +27,7 @@ from benchmarks.nlp.tasks import TASKS
 from horovod_dpsgd.errors import DataError, ModelError, RecipeError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import initial_model
-from horovod_dpsgd.training.storage import saved_model, trained_tokens
+from horovod_dpsgd.training.storage.export import saved_model, trained_tokens
 from horovod_dpsgd.training.storage.run_folder import read_result
 
 pytest.importorskip("peft")

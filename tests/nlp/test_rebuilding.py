@@ -7,7 +7,7 @@ import pytest
 from benchmarks.common import pretrained
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.storage.model_folder import FOLDER, LOADING
+from horovod_dpsgd.training.storage.export.model_folder import FOLDER, LOADING
 
 
 def test_a_size_that_kwargs_ignore_is_not_taken_for_padding(tmp_path):

@@ -26,7 +26,9 @@ from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.coordinators.elastic import check_recipe
 from horovod_dpsgd.training.evaluation import evaluate_alone
-from horovod_dpsgd.training.storage import checkpoint, saved_model, shard_files, upgrade
+from horovod_dpsgd.training.storage import upgrade
+from horovod_dpsgd.training.storage.checkpoints import checkpoint, shard_files
+from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_folder import read_result
 from horovod_dpsgd.training.task import Part, Sampler
 

@@ -125,7 +125,7 @@ def make_samples(commit: str, scratch: Path) -> Path:
         names.append("asr-whisper")
     if (source / "horovod_dpsgd/training/sharding.py").exists():
         names.append("nlp-sharded")
-    if (source / "horovod_dpsgd/training/storage/common_tensors.py").exists():
+    if {"common_tensors", "learner_tensors"} & {path.stem for path in source.glob("horovod_dpsgd/training/**/*.py")}:
         names.append("nlp-one-learner")
     for name in names:
         write_run(source, folder, name)

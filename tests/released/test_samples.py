@@ -16,7 +16,7 @@ from export import language, vision
 from benchmarks.common import network_source
 from horovod_dpsgd.export import _write
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage.export import saved_model
 from released.jobs import END, SAMPLES, SAVED, launch, train
 
 pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Python 3.14 will, by default, filter")]

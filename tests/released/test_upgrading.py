@@ -17,7 +17,7 @@ from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.storage import upgrade
 from horovod_dpsgd.training.storage.data_record import DataRecord, Part, file_digest
-from horovod_dpsgd.training.storage.own_files import RECORDS
+from horovod_dpsgd.training.storage.user_files import RECORDS
 
 KEYS = dict(task="folder", model="mlp", lr=1, batch_size=2, max_steps=1)
 STORED = KEYS | {"format": 13, "legacy": ["full_decoding"]}

@@ -16,7 +16,7 @@ from pathlib import Path
 from benchmarks.measurements.harness.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY
 from horovod_dpsgd.system.launching import environment
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 PROGRAM = REPOSITORY / "tests/reliability/faulty_train.py"
 LEARNERS, EVERY, AT_STEP = 3, 10, 25  # a checkpoint every 10 steps; the fault happens at step 25, on learner 1

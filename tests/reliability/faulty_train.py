@@ -28,7 +28,7 @@ from horovod_dpsgd.gossip.blocks import Block  # noqa: E402
 from horovod_dpsgd.gossip.exchange import Exchange  # noqa: E402
 from horovod_dpsgd.system.processes import environment_rank  # noqa: E402
 from horovod_dpsgd.training import Batch, main  # noqa: E402
-from horovod_dpsgd.training.storage import checkpoint  # noqa: E402
+from horovod_dpsgd.training.storage.checkpoints import checkpoint  # noqa: E402
 
 kind, rank, at_step = (os.environ.get("FAULT", "none:0:0")).split(":")
 affected = environment_rank() == int(rank)

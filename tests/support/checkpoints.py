@@ -4,7 +4,7 @@ from pathlib import Path
 
 import torch
 
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 
 class OneLearner:

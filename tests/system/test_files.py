@@ -13,7 +13,7 @@ from support.checkpoints import save_steps
 from horovod_dpsgd.integrations.elastic.saving import numbered_folders
 from horovod_dpsgd.system.checkpoint_files import write_state
 from horovod_dpsgd.system.files import move_folder
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 
 class Killed(BaseException):

@@ -14,8 +14,9 @@ from benchmarks.paper.landscape.solutions import open_runs
 from horovod_dpsgd.elastic.__main__ import free_address
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.report import runs
-from horovod_dpsgd.training.storage import run_folder, saved_model
+from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.data_record import DataRecord
+from horovod_dpsgd.training.storage.export import saved_model
 
 pytestmark = pytest.mark.mpi
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"

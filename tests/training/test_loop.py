@@ -20,7 +20,9 @@ from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
 from horovod_dpsgd.training import Score, Task
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.storage import checkpoint, run_folder, saved_model
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_folder import read_result
 
 PROGRAM = find_program("overfits.py")

@@ -19,7 +19,8 @@ from benchmarks.nlp import models as language_models
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, RecipeError, UserError
 from horovod_dpsgd.training import Recipe
-from horovod_dpsgd.training.storage import checkpoint, frozen_base
+from horovod_dpsgd.training.storage import frozen_base
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 transformers = pytest.importorskip("transformers")
 peft = pytest.importorskip("peft")

@@ -8,7 +8,7 @@ import pytest
 from conftest import HUNG, REPOSITORY, mpi_library
 
 from benchmarks.measurements.two_hosts.netns import run_on_host1, sshd, why_not
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 pytestmark = [
     pytest.mark.mpi,

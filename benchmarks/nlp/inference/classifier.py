@@ -29,8 +29,8 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch
-from horovod_dpsgd.training.storage import model_folder, saved_model
 from horovod_dpsgd.training.storage.data_record import DataRecord, count_among
+from horovod_dpsgd.training.storage.export import model_folder, saved_model
 from horovod_dpsgd.training.task import to_device
 
 Sample = tuple[Any, str]  # a text or the tokens of a passage, and the name of its class

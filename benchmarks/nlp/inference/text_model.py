@@ -17,7 +17,7 @@ from benchmarks.nlp.loading.split_files import paths_of
 from benchmarks.nlp.loading.tokenizing import FILE, SavedTokenizer
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.training.storage import model_folder
+from horovod_dpsgd.training.storage.export import model_folder
 
 Data = TypeVar("Data")
 

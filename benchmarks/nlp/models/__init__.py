@@ -27,7 +27,7 @@ from benchmarks.nlp.models.transformer import Shape, Transformer
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.shardable_task import ModelSize
-from horovod_dpsgd.training.storage import adapters, trained_tokens
+from horovod_dpsgd.training.storage.export import adapters, trained_tokens
 
 GAIN_STD = 0.02
 Maker = Callable[[], nn.Module]  # returns a new model, whose weights depend on PyTorch's current random state

@@ -19,10 +19,11 @@ from horovod_dpsgd.system.files import sha256
 from horovod_dpsgd.training import Batch, Recipe, Task
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.startup.cli import make_task
-from horovod_dpsgd.training.storage import checkpoint, run_folder, script_checkpoint
-from horovod_dpsgd.training.storage.checkpoint import Manifest
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage.checkpoints import checkpoint, script_checkpoint
+from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
+from horovod_dpsgd.training.storage.checkpoints.script_checkpoint import ScriptCheckpoint
 from horovod_dpsgd.training.storage.run_log import CONFIG
-from horovod_dpsgd.training.storage.script_checkpoint import ScriptCheckpoint
 from horovod_dpsgd.training.task import to_device
 
 LANDSCAPE = ("task", "model", "model_options", "data_options", "synthetic")  # recipe keys that determine the landscape

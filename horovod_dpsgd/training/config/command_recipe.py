@@ -16,7 +16,8 @@ from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
 from horovod_dpsgd.training.config import recipe_file, topology_choice
 from horovod_dpsgd.training.config.arguments import parser
 from horovod_dpsgd.training.config.recipe import Recipe, check_resumable
-from horovod_dpsgd.training.storage import earlier_runs, saved_model
+from horovod_dpsgd.training.storage import earlier_runs
+from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 NOT_KEYS = ("recipe", "output", "resume", "resume_average", "set")  # all other options set the key of their name

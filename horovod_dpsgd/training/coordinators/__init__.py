@@ -7,7 +7,7 @@ from horovod_dpsgd.training.coordinators.base import Coordinator, Interrupted
 from horovod_dpsgd.training.coordinators.elastic import ElasticCoordinator
 from horovod_dpsgd.training.coordinators.fixed import CounterCoordinator, LockstepCoordinator
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.storage.checkpoint import Manifest
+from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
 
 __all__ = ["Coordinator", "Interrupted", "create"]
 

@@ -28,7 +28,8 @@ from horovod_dpsgd.training.measured import mean, median
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.same_heldout import Sketches
 from horovod_dpsgd.training.startup import consistency, same_data
-from horovod_dpsgd.training.storage import frozen_base, model_folder, run_folder, upgrade
+from horovod_dpsgd.training.storage import frozen_base, run_folder, upgrade
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog
 from horovod_dpsgd.training.task import Batch, Part
 

@@ -29,7 +29,9 @@ from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupt
 from horovod_dpsgd.training.evaluation import Heldout, own_are_averaged
 from horovod_dpsgd.training.result import counted, measurements_of, staleness
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.storage import checkpoint, common_tensors, frozen_base, model_folder, upgrade
+from horovod_dpsgd.training.storage import frozen_base, upgrade
+from horovod_dpsgd.training.storage.checkpoints import checkpoint, learner_tensors
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG, RESULT
 from horovod_dpsgd.training.task import Part
 
@@ -208,7 +210,7 @@ class FixedCoordinator(Coordinator):
         """Return this rank's state without the tensors that the first rank of this learner writes."""
         if self._ranks_of_learner is None:
             return saved
-        return common_tensors.leave_out(saved, self._ranks_of_learner)
+        return learner_tensors.leave_out(saved, self._ranks_of_learner)
 
     @cached_property
     def _ranks_of_learner(self) -> Learners | None:

@@ -29,7 +29,8 @@ from horovod_dpsgd.training.coordinators.base import Interval
 from horovod_dpsgd.training.coordinators.fixed import LockstepCoordinator
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_together
 from horovod_dpsgd.training.same_heldout import Sketches
-from horovod_dpsgd.training.storage import best_model, checkpoint, shard_files
+from horovod_dpsgd.training.storage import best_model
+from horovod_dpsgd.training.storage.checkpoints import checkpoint, shard_files
 
 State = dict[str, Any]
 

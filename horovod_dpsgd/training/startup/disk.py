@@ -7,7 +7,8 @@ from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup.memory import count_moments
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import best_model, frozen_base, model_folder
+from horovod_dpsgd.training.storage import best_model, frozen_base
+from horovod_dpsgd.training.storage.export import model_folder
 
 
 def check(state: RunState) -> None:

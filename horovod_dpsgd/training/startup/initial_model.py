@@ -17,15 +17,8 @@ from horovod_dpsgd.training.config.from_recipe import gathered_dtype
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.shardable_task import ShardableTask
 from horovod_dpsgd.training.startup import batch_norm, memory, seeded
-from horovod_dpsgd.training.storage import (
-    adapters,
-    best_model,
-    frozen_base,
-    model_folder,
-    run_folder,
-    saved_model,
-    trained_tokens,
-)
+from horovod_dpsgd.training.storage import best_model, frozen_base, run_folder
+from horovod_dpsgd.training.storage.export import adapters, model_folder, saved_model, trained_tokens
 from horovod_dpsgd.training.task import Task
 
 

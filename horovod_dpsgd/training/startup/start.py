@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
@@ -23,17 +24,9 @@ from horovod_dpsgd.training.startup import batch_norm, device, disk, kernels, sa
 from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import (
-    base_files,
-    best_model,
-    checkpoint,
-    common_checkpoint,
-    earlier_runs,
-    model_folder,
-    other_disks,
-    run_folder,
-)
-from horovod_dpsgd.training.storage.disks import Disks
+from horovod_dpsgd.training.storage import best_model, earlier_runs, other_disks, run_folder
+from horovod_dpsgd.training.storage.checkpoints import checkpoint, search
+from horovod_dpsgd.training.storage.export import base_files, model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
 
@@ -105,7 +98,7 @@ def _restore_files(folder: Path, recipe: Recipe, task: Task) -> None:
 
 def _newest_checkpoint(folder: Path, recipe: Recipe, disks: Disks, may_average: bool) -> checkpoint.Manifest | None:
     ranks = disks.learners
-    manifest = common_checkpoint.find(folder / "checkpoints", disks, say, may_average)
+    manifest = search.find(folder / "checkpoints", disks, say, may_average)
     if not manifest or may_average:
         return manifest
     if manifest.learners != ranks.size:

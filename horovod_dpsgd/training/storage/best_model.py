@@ -23,7 +23,8 @@ from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import frozen_base, model_folder, own_files, run_folder
+from horovod_dpsgd.training.storage import frozen_base, run_folder, user_files
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.task import Task
 
 FILE = "best.pt"
@@ -152,22 +153,22 @@ class BestModel:
 
 def set_aside_foreign(run: Path) -> None:
     """Call it before a new run starts. A best model in its folder is another run's, which the user has put there."""
-    renamed = record_in(run / FILE) and own_files.set_aside(run / FILE)
+    renamed = record_in(run / FILE) and user_files.set_aside(run / FILE)
     if renamed:
-        (run / own_files.RECORDS).mkdir(exist_ok=True)
-        write_whole(run / own_files.RECORDS / SET_ASIDE, renamed.name)
+        (run / user_files.RECORDS).mkdir(exist_ok=True)
+        write_whole(run / user_files.RECORDS / SET_ASIDE, renamed.name)
 
 
 def follow_set_aside(path: Path, run: Path) -> Path:
     """Return where a file of the user is now. `set_aside_foreign` may have renamed it, also in an earlier start."""
-    note = run / own_files.RECORDS / SET_ASIDE
+    note = run / user_files.RECORDS / SET_ASIDE
     if path.resolve() == run.resolve() / FILE and note.exists():
         return run / note.read_text()
     return path
 
 
 def _places(run: Path) -> tuple[Path, Path]:
-    return run / FILE, run / own_files.RECORDS / FILE
+    return run / FILE, run / user_files.RECORDS / FILE
 
 
 def _locate(run: Path) -> tuple[Path, Record | None]:

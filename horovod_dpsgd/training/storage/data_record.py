@@ -19,7 +19,7 @@ import numpy as np
 
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file
-from horovod_dpsgd.training.storage.own_files import RECORDS
+from horovod_dpsgd.training.storage.user_files import RECORDS
 
 FILE = "data.npz"
 UNKNOWN = 0  # in place of the digest of a sample that was not read

@@ -16,8 +16,9 @@ from torch import nn
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import best_model, model_folder, run_folder
+from horovod_dpsgd.training.storage import best_model, run_folder
 from horovod_dpsgd.training.storage.best_model import Record
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.task import Task
 
 PACKAGE = "exported_network"  # in an export: all code of the network

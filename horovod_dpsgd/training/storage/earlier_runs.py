@@ -10,8 +10,8 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.config.recipe import Legacy, Recipe
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import saved_model
 from horovod_dpsgd.training.storage.data_record import PROBES, ChatReading, DataRecord, TrainedSamples, file_digest
+from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 # These decide on the classes, the split and the network, which the weights of a run depend on

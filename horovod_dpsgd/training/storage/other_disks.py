@@ -9,10 +9,11 @@ from functools import partial
 from pathlib import Path
 
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.job.disks import Disks, source_among
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import write_whole
-from horovod_dpsgd.training.storage import model_folder, run_folder
-from horovod_dpsgd.training.storage.disks import Disks, source_among
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 WEIGHTS = (".pt", ".bin", ".safetensors")  # such as a best model. No resume needs them

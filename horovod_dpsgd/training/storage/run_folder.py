@@ -15,9 +15,11 @@ from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup.task_checks import check_classes
-from horovod_dpsgd.training.storage import checkpoint, frozen_base, model_folder
-from horovod_dpsgd.training.storage.own_files import RECORDS, set_aside
+from horovod_dpsgd.training.storage import frozen_base
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG, INTERRUPTED, METRICS, RESULT, whole_lines
+from horovod_dpsgd.training.storage.user_files import RECORDS, set_aside
 from horovod_dpsgd.training.task import Task
 
 JOB = ".job"  # holds the name of the last elastic job that has used the folder

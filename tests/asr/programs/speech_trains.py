@@ -12,7 +12,7 @@ import torch
 from benchmarks.asr.speech_task import SpeechTask
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from tests.support import problems
 
 STEPS = 3

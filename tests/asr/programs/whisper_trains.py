@@ -12,7 +12,7 @@ import torch
 from benchmarks.asr.whisper_task import WhisperTask
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from tests.support import problems
 from tests.support.forms import IS_LONG
 

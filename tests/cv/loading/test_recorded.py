@@ -14,7 +14,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import initial_model
 from horovod_dpsgd.training.startup.start import _check_resumable
-from horovod_dpsgd.training.storage import saved_model
+from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_folder import RECORDS, read_result
 
 pytestmark = pytest.mark.usefixtures("cache")

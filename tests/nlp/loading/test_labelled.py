@@ -14,7 +14,7 @@ from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.storage import model_folder
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_folder import RECORDS
 
 transformers = pytest.importorskip("transformers")

@@ -11,7 +11,7 @@ import torch
 from benchmarks.nlp import language_task
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from tests.support import problems
 
 STEPS, BLOCKS = 3, 13  # per epoch; a step takes 4 blocks, so one block is left out

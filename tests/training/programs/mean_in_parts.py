@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from tests.support import problems
 
 learners = problems.start()

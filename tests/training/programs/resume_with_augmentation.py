@@ -10,7 +10,7 @@ import torch
 
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from horovod_dpsgd.training.task import Score, Task
 from tests.support import problems
 

@@ -15,10 +15,12 @@ import pytest
 import torch
 
 from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.job import disks
 from horovod_dpsgd.job.connecting import connect
 from horovod_dpsgd.training import Score, Task, main
 from horovod_dpsgd.training.startup import cli
-from horovod_dpsgd.training.storage import checkpoint, disks, saved_model
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.export import saved_model
 
 RECIPE = """{task: sines, model: mlp, optimizer: adamw, lr: 0.01, batch_size: 16, topology: matching, compression: 16,
              ranks_per_learner: 2, checkpoint_every: 2, keep: 2, eval_own: false, device: cpu, max_steps: 6}"""
@@ -136,7 +138,7 @@ assert "from the mean model of 4 ranks" in train("swapped", "--resume --resume-a
 
 # Another run on the second disk is left alone
 once(shutil.copytree, "shared/run", "b/taken")
-refused("on .*: taken already holds a run", "taken")
+refused("taken already holds a run", "taken")
 once(shutil.rmtree, "a/taken")
 once(shutil.copytree, "a/run", "a/taken")
 refused("have no checkpoint in common", "taken", "--resume --resume-average --max-steps 8")

@@ -13,7 +13,7 @@ from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.startup import batch_norm
-from horovod_dpsgd.training.storage import checkpoint
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 BUILT_IN = sorted(REPOSITORY.glob("benchmarks/*/recipes/*.yaml"))
 CV, NLP = (REPOSITORY / "benchmarks" / program / "recipes" for program in ("cv", "nlp"))

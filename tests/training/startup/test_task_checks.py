@@ -12,7 +12,7 @@ from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.startup import batch_norm
 from horovod_dpsgd.training.startup.task_checks import BUILT_IN_MODULES, check_classes, is_built_in
-from horovod_dpsgd.training.storage import model_folder
+from horovod_dpsgd.training.storage.export import model_folder
 
 
 @pytest.mark.parametrize("now", ["bac", "bcz", "ab", "abcd"])

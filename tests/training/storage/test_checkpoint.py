@@ -25,8 +25,8 @@ from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.export import save
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
-from horovod_dpsgd.training.storage import checkpoint
-from horovod_dpsgd.training.storage.checkpoint import Manifest
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
 
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
 FAULTY = REPOSITORY / "tests/reliability/faulty_train.py"
@@ -112,7 +112,7 @@ def test_a_read_error_does_not_set_a_run_back_to_an_older_checkpoint(tmp_path, m
         raise OSError(errno.EIO, "Input/output error")
 
     save_steps(tmp_path, 1, 2)
-    monkeypatch.setattr("horovod_dpsgd.training.storage.manifest.sha256", fail)
+    monkeypatch.setattr("horovod_dpsgd.training.storage.checkpoints.manifest.sha256", fail)
     with pytest.raises(DataError, match=r"step-00000002.*cannot be read"):
         checkpoint.newest(tmp_path, pytest.fail)
 

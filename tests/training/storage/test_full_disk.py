@@ -13,7 +13,8 @@ from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.startup import disk
-from horovod_dpsgd.training.storage import checkpoint, run_folder
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage.checkpoints import checkpoint
 
 
 def no_space(*_):

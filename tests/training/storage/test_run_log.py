@@ -16,10 +16,10 @@ from tensorboard.backend.event_processing.event_accumulator import EventAccumula
 from tensorboard.summary.writer import event_file_writer
 
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup import start
-from horovod_dpsgd.training.storage.disks import Disks
 from horovod_dpsgd.training.storage.run_log import RESULT, RunLog, SilentRunLog
 
 RECIPE = Recipe(task="mnist", model="mlp", lr=0.5, batch_size=100, max_steps=40, data_dir="/data", betas=(0.8, 0.9))

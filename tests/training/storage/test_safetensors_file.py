@@ -7,7 +7,7 @@ import safetensors.torch
 import torch
 
 from horovod_dpsgd import export
-from horovod_dpsgd.training.storage import safetensors_file
+from horovod_dpsgd.training.storage.export import safetensors_file
 
 
 def test_the_file_equals_that_of_the_library(tmp_path):

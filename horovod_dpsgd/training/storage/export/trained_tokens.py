@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.errors import ModelError
-from horovod_dpsgd.training.storage import model_folder
-from horovod_dpsgd.training.storage.saved_model import SavedModel
+from horovod_dpsgd.training.storage.export import model_folder
+from horovod_dpsgd.training.storage.export.saved_model import SavedModel
 
 ROWS = ".token_adapter.trainable_tokens_delta."  # in the keys of the trained rows
 WRAPPED = ".token_adapter.base_layer."  # in the keys of the frozen layers that have such rows

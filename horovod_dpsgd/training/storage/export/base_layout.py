@@ -13,9 +13,9 @@ from typing import Any
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.storage import transformers_layout
-from horovod_dpsgd.training.storage.base_files import Part
-from horovod_dpsgd.training.storage.model_folder import MODEL_CONFIG, TENSORS, copy_file, read_json
+from horovod_dpsgd.training.storage.export import transformers_layout
+from horovod_dpsgd.training.storage.export.base_files import Part
+from horovod_dpsgd.training.storage.export.model_folder import MODEL_CONFIG, TENSORS, copy_file, read_json
 
 Keys = dict[str, Any]
 

@@ -1,10 +1,11 @@
-"""Find out which ranks of a fixed group see the same run folder.
+"""Find out which ranks of a fixed group see the same folder.
 
 Hosts without a shared file system have one folder each, under the same path. Here each such folder is called a disk.
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import secrets
 import time
@@ -14,10 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from horovod_dpsgd.errors import RecipeError, UserError
+from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import mounts
+
+log = logging.getLogger(__name__)
 
 CACHE_SECONDS = 10.0  # for which a network file system may hide a file that another host has created
+SCHEDULER_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
 
 Result = TypeVar("Result")
 
@@ -39,7 +44,7 @@ class Disks:
 
     @classmethod
     def find(cls, folder: Path, learners: Learners) -> Disks:
-        """Return the disks of a folder that rank 0 has. Others create it if needed. Collective. Raises RecipeError."""
+        """Return the disks of a folder, which is created if needed. Collective. Raises RecipeError."""
         learners = learners.without_timeout()
         prefix = learners.broadcast(f".seen-by-{secrets.token_hex(8)}-")
         markers = [folder / f"{prefix}{rank}" for rank in range(learners.size)]
@@ -51,19 +56,19 @@ class Disks:
                     folder.mkdir(parents=True, exist_ok=True)
                     own.touch()
             except OSError as error:
-                host = f" on {learners.hosts[learners.rank]}" if learners.rank else ""
-                raise RecipeError(f"cannot write to {folder}{host}: {error.strerror}") from error
+                raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
 
         try:
             learners.all_or_none(lambda: mark(learners.rank == 0), "finding the run folder")
-            sees_first = learners.gather(_appears(markers[0]))
+            sees_first = _who_sees(markers[0], learners)
             if all(sees_first):
                 return cls.shared(learners)
-            learners.all_or_none(lambda: mark(not sees_first[learners.rank]), "finding the run folder")
+            is_elsewhere = not sees_first[learners.rank]
+            learners.all_or_none(lambda: mark(is_elsewhere), "finding the run folder")
+            _who_sees(markers[sees_first.index(False) if is_elsewhere else 0], learners)
             keeper = 0
-            if not sees_first[learners.rank]:
-                _appears(markers[sees_first.index(False)])
-                names = os.listdir(folder)
+            if is_elsewhere:
+                names = {own.name, *os.listdir(folder)}
                 keeper = next(rank for rank, marker in enumerate(markers) if marker.name in names)
             return cls(learners, tuple(learners.gather(keeper)))
         finally:
@@ -92,18 +97,22 @@ class Disks:
 
     def by_keepers(self, work: Callable[[], Result]) -> dict[int, Result]:
         """Call `work` once for each disk. Return the results by keeper, or raise its UserError, on every rank."""
-        learners = self.learners
-
-        def attempt() -> Result | None:
-            try:
-                return work() if self.is_keeper else None
-            except UserError as error:
-                if learners.rank == 0:
-                    raise
-                raise UserError(f"on {learners.hosts[learners.rank]}: {error}") from error
-
-        results = learners.gather(learners.all_or_none(attempt, "using the run folder"))
+        own = self.learners.all_or_none(work if self.is_keeper else lambda: None, "using the run folder")
+        results = self.learners.gather(own)
         return {keeper: results[keeper] for keeper in self.keepers}
+
+
+def warn_if_lost_at_requeue(folder: Path, learners: Learners) -> None:
+    """Warn if a scheduler has started this job, and its checkpoints are on a node's own disk. Collective."""
+    is_at_risk = any(name in os.environ for name in SCHEDULER_VARIABLES) and mounts.is_local(folder)
+    # A node that exports its disk may be missing from the next allocation, but its files are not
+    if all(learners.gather(is_at_risk)) and learners.rank == 0:
+        log.warning(
+            "warning: %s is on the own disk of %s. If the scheduler starts this job again on other nodes, it will "
+            "find no checkpoint there. Use a shared file system",
+            folder,
+            ", ".join(dict.fromkeys(learners.hosts)),
+        )
 
 
 def source_among(held: Mapping[int, object]) -> int | None:
@@ -111,13 +120,14 @@ def source_among(held: Mapping[int, object]) -> int | None:
     return next((rank for rank, checkpoints in held.items() if checkpoints), None)
 
 
-def _appears(path: Path) -> bool:
-    """Return whether the path exists, or appears while a network file system's cache may be out of date."""
-    end = time.monotonic() + CACHE_SECONDS
-    while not path.exists():
-        if time.monotonic() > end:
-            return False
+def _who_sees(path: Path, learners: Learners) -> list[bool]:
+    """Return for each rank whether it finds its `path`. Collective. Only a network file system may need time."""
+    end = time.monotonic() + (0 if mounts.is_local(path) else CACHE_SECONDS)
+    while True:
         with suppress(OSError):
             os.listdir(path.parent)  # refreshes the cache
+        is_seen = os.path.exists(path)
+        answers = learners.gather((is_seen, is_seen or time.monotonic() >= end))
+        if all(is_final for _, is_final in answers):
+            return [is_seen for is_seen, _ in answers]
         time.sleep(0.1)
-    return True

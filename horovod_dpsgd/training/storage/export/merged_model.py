@@ -17,9 +17,10 @@ from torch import Tensor, nn
 from horovod_dpsgd.errors import ModelError, UserError
 from horovod_dpsgd.terminal.installed import require
 from horovod_dpsgd.training.config import recipe_file
-from horovod_dpsgd.training.storage import adapters, frozen_base, model_folder, trained_tokens, transformers_layout
+from horovod_dpsgd.training.storage import frozen_base
+from horovod_dpsgd.training.storage.export import adapters, model_folder, trained_tokens, transformers_layout
+from horovod_dpsgd.training.storage.export.saved_model import SavedModel
 from horovod_dpsgd.training.storage.run_log import CONFIG
-from horovod_dpsgd.training.storage.saved_model import SavedModel
 
 AUTO_CLASSES = {"CAUSAL_LM": "AutoModelForCausalLM", "SEQ_CLS": "AutoModelForSequenceClassification"}  # by task_type
 WHISPER = "WhisperForConditionalGeneration"

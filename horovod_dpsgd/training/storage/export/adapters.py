@@ -9,7 +9,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.storage import model_folder
+from horovod_dpsgd.training.storage.export import model_folder
 
 Probe = Callable[[Any], Tensor]  # returns a model's logits for a small, fixed input
 TOLERANCE = 1e-3  # of the logits' norm. Rounding in float32 stays far below it

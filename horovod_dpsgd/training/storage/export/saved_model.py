@@ -10,15 +10,9 @@ from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config import recipe_file
-from horovod_dpsgd.training.storage import (
-    best_model,
-    checkpoint,
-    earlier_code,
-    frozen_base,
-    run_folder,
-    script_checkpoint,
-)
-from horovod_dpsgd.training.storage.checkpoint import Manifest
+from horovod_dpsgd.training.storage import best_model, earlier_code, frozen_base, run_folder
+from horovod_dpsgd.training.storage.checkpoints import checkpoint, script_checkpoint
+from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 

@@ -14,7 +14,8 @@ from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.storage import model_folder, run_folder
+from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 FOLDER = Path(run_folder.RECORDS, "base")

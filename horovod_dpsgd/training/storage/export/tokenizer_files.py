@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 
 from horovod_dpsgd.system.files import write_json, write_whole
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.storage import own_files, transformers_layout
-from horovod_dpsgd.training.storage.base_files import Part
-from horovod_dpsgd.training.storage.model_folder import USAGE, copy_file, read_json
+from horovod_dpsgd.training.storage import user_files
+from horovod_dpsgd.training.storage.export import transformers_layout
+from horovod_dpsgd.training.storage.export.base_files import Part
+from horovod_dpsgd.training.storage.export.model_folder import USAGE, copy_file, read_json
 
 Keys = dict[str, Any]
 
@@ -189,7 +190,7 @@ def _set_aside_leftovers(files: Path, target: Path, of_base: list[Path]) -> None
         if (files / name).exists() or Path(name) in of_base:
             continue
         if name != CHAT_TEMPLATE:
-            own_files.set_aside(target / name)
+            user_files.set_aside(target / name)
         elif (target / name).exists():
             say(f"warning: {target / name} is no part of this export: delete it if it belongs to another model")
 

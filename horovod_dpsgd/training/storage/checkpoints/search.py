@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training.storage.disks import Disks, source_among
-from horovod_dpsgd.training.storage.manifest import Manifest, file_name, folders
+from horovod_dpsgd.job.disks import Disks, source_among
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, file_name, folders
 
 Say = Callable[[str], None]
 

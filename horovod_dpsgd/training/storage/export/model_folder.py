@@ -19,11 +19,12 @@ from torch import Tensor, nn
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system.files import atomic_file, move_folder, write_json, write_whole
-from horovod_dpsgd.training.storage import own_files, transformers_layout, upgrade, whisper_files
+from horovod_dpsgd.training.storage import upgrade, user_files
+from horovod_dpsgd.training.storage.export import transformers_layout, whisper_files
 from horovod_dpsgd.training.task import Task
 
 FOLDER = "export"
-IS_OWN = Path(own_files.RECORDS, "export-is-own")  # exists if that folder had no files of the user
+IS_OWN = Path(user_files.RECORDS, "export-is-own")  # exists if that folder had no files of the user
 TENSORS = "tensors.json"  # the state dict's key for each exported tensor
 LOADING = "loading.json"  # the task's `loading_code` for a "folder" and for a single "file"; written last
 CONVERSIONS = "conversions.json"  # how transformers changed the layout of the base model's tensors when it loaded them
@@ -48,7 +49,7 @@ def prepare(run: Path, task: Task, model: nn.Module | None = None) -> None:
         return
     model = task.make_model() if model is None else model
     try:
-        (run / own_files.RECORDS).mkdir(exist_ok=True)
+        (run / user_files.RECORDS).mkdir(exist_ok=True)
         if not any(folder.glob("*")):
             (run / IS_OWN).touch()
         if (run / IS_OWN).exists() or (folder / TENSORS).exists():
@@ -79,7 +80,7 @@ def _add_to_users_folder(folder: Path, task: Task, model: nn.Module) -> None:
         for path in filter(Path.is_file, new.rglob("*")):
             existing = folder / path.relative_to(new)
             if existing.exists() and not filecmp.cmp(path, existing, shallow=False):
-                own_files.set_aside(existing)
+                user_files.set_aside(existing)
         move_folder(new, folder)
 
 

@@ -14,7 +14,7 @@ from support.inference_commands import predict, refusal, train
 from support.pretrained import chat_task, labelled, save_encoder, save_language_model, task_of
 
 from horovod_dpsgd import export
-from horovod_dpsgd.training.storage import base_files, portable_files, transformers_layout
+from horovod_dpsgd.training.storage.export import base_files, base_layout, transformers_layout
 
 pytestmark = pytest.mark.usefixtures("cache")
 ROPE = {"rope_theta": 5e5, "rope_scaling": {"rope_type": "linear", "factor": 2.0}}
@@ -111,7 +111,7 @@ def test_a_vision_tower_that_is_left_out_is_named(base, tmp_path, capsys):
     (files / "tensors.json").write_text("{}")
     whole = {"model_type": "llava", "text_config": config_in(base), "vision_config": {"hidden_size": 8}}
     transformers_layout.write_config(base / "config.json", whole)
-    portable_files.rewrite(files, tmp_path, {"model": base_files.Part("model", base, base)}, None)
+    base_layout.rewrite(files, tmp_path, {"model": base_files.Part("model", base, base)}, None)
     assert "vision_config" in capsys.readouterr().err and not (tmp_path / "preprocessor_config.json").exists()
     assert config_in(tmp_path).items() >= whole["text_config"].items()
 

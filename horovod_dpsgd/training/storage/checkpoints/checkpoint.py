@@ -27,19 +27,20 @@ import torch
 
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.formats import FORMAT
+from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync, write_whole
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.storage import common_checkpoint, common_tensors, frozen_base, state_means, upgrade
-from horovod_dpsgd.training.storage.disks import Disks
-from horovod_dpsgd.training.storage.manifest import MANIFEST as MANIFEST
-from horovod_dpsgd.training.storage.manifest import Manifest as Manifest
-from horovod_dpsgd.training.storage.manifest import file_name as file_name
-from horovod_dpsgd.training.storage.manifest import folder_of as folder_of
-from horovod_dpsgd.training.storage.manifest import folders as folders
-from horovod_dpsgd.training.storage.manifest import step_of as step_of
+from horovod_dpsgd.training.storage import frozen_base, upgrade
+from horovod_dpsgd.training.storage.checkpoints import learner_tensors, search, state_means
+from horovod_dpsgd.training.storage.checkpoints.manifest import MANIFEST as MANIFEST
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest as Manifest
+from horovod_dpsgd.training.storage.checkpoints.manifest import file_name as file_name
+from horovod_dpsgd.training.storage.checkpoints.manifest import folder_of as folder_of
+from horovod_dpsgd.training.storage.checkpoints.manifest import folders as folders
+from horovod_dpsgd.training.storage.checkpoints.manifest import step_of as step_of
 
 MEAN = "mean.pt"  # in the first host's last checkpoint, if that lacks the files of other hosts
 
@@ -188,7 +189,7 @@ def newest(
         only_model: Whether a single process checks only the files that hold the weights.
     """
     if learners:
-        return common_checkpoint.find(folder, Disks.shared(learners), say)
+        return search.find(folder, Disks.shared(learners), say)
     candidates = folders(folder)
     for candidate in candidates:
         try:
@@ -297,7 +298,7 @@ def _read_mean(manifest: Manifest) -> dict[str, torch.Tensor]:
 
 
 def _mean_of_shards(manifest: Manifest) -> dict[str, torch.Tensor]:
-    from horovod_dpsgd.training.storage import shard_files  # slow to import
+    from horovod_dpsgd.training.storage.checkpoints import shard_files  # slow to import
 
     weights = shard_files.PartReader(manifest.folder, shard_files.MODEL).whole_mean()
     first = read(manifest, 0)["algorithm"]
@@ -310,7 +311,7 @@ def read(manifest: Manifest, rank: int, with_base: bool = True) -> dict[str, Any
     Raises DataError if the file holds more than tensors, numbers and text.
     """
     state = _read_file(manifest.folder / file_name(rank))
-    state = common_tensors.restore(state, lambda first: _read_file(manifest.folder / file_name(first), mmap=True))
+    state = learner_tensors.restore(state, lambda first: _read_file(manifest.folder / file_name(first), mmap=True))
     if with_base and "left_out" in state.get("algorithm", {}):
         state["algorithm"]["model"] |= frozen_base.saved(manifest.folder.parent.parent)
     return state

@@ -1,0 +1,1 @@
+"""Save, find and read the checkpoints of a run."""

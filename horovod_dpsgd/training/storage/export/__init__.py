@@ -1,0 +1,1 @@
+"""Turn what a run has stored into a model that other programs can load."""
