@@ -2,7 +2,7 @@
 
 from horovod_dpsgd.errors import DataError
 
-FORMAT = 24
+FORMAT = 25
 
 
 def check_known(found: object, origin: str) -> int:

@@ -8,14 +8,15 @@ from __future__ import annotations
 import logging
 import os
 import secrets
+import shutil
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.errors import MachineError, RecipeError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import mounts
 
@@ -46,34 +47,39 @@ class Disks:
     def find(cls, folder: Path, learners: Learners) -> Disks:
         """Return the disks of a folder, which is created if needed. Collective. Raises RecipeError."""
         learners = learners.without_timeout()
-        prefix = learners.broadcast(f".seen-by-{secrets.token_hex(8)}-")
-        markers = [folder / f"{prefix}{rank}" for rank in range(learners.size)]
-        own = markers[learners.rank]
+        name = learners.broadcast(f".seen-by-{secrets.token_hex(8)}")
+        sign = folder / f"{name}-first"
+        # Nobody looks in here before the wait for the sign is over, so no mount can have cached its listing
+        markers = folder / name
+        own = markers / str(learners.rank)
 
-        def mark(is_wanted: bool) -> None:
+        def touch(*paths: Path) -> None:
             try:
-                if is_wanted:
-                    folder.mkdir(parents=True, exist_ok=True)
-                    own.touch()
+                for path in paths:
+                    path.parent.mkdir(parents=True, exist_ok=True)
+                    path.touch()
             except OSError as error:
                 raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
 
+        has_marker = learners.rank == 0
         try:
-            learners.all_or_none(lambda: mark(learners.rank == 0), "finding the run folder")
-            sees_first = _who_sees(markers[0], learners)
+            learners.all_or_none(lambda: touch(own, sign) if has_marker else None, "finding the run folder")
+            sees_first = _who_sees(sign, learners)
             if all(sees_first):
                 return cls.shared(learners)
             is_elsewhere = not sees_first[learners.rank]
-            learners.all_or_none(lambda: mark(is_elsewhere), "finding the run folder")
-            _who_sees(markers[sees_first.index(False) if is_elsewhere else 0], learners)
+            has_marker |= is_elsewhere
+            learners.all_or_none(lambda: touch(own) if is_elsewhere else None, "finding the run folder")
+            _who_sees(markers / str(sees_first.index(False)) if is_elsewhere else sign, learners)
             keeper = 0
             if is_elsewhere:
-                names = {own.name, *os.listdir(folder)}
-                keeper = next(rank for rank, marker in enumerate(markers) if marker.name in names)
+                keeper = min(int(marker) for marker in {own.name, *os.listdir(markers)} if marker.isdigit())
             return cls(learners, tuple(learners.gather(keeper)))
         finally:
-            if os.path.exists(own):
-                own.unlink()
+            if has_marker:
+                shutil.rmtree(markers, ignore_errors=True)  # several ranks may delete it at once
+            if learners.rank == 0 and os.path.exists(sign):
+                sign.unlink()
 
     @property
     def keepers(self) -> list[int]:
@@ -96,9 +102,18 @@ class Disks:
         return [rank for rank, its_keeper in enumerate(self.keeper_of) if its_keeper == keeper]
 
     def by_keepers(self, work: Callable[[], Result]) -> dict[int, Result]:
-        """Call `work` once for each disk. Return the results by keeper, or raise its UserError, on every rank."""
-        own = self.learners.all_or_none(work if self.is_keeper else lambda: None, "using the run folder")
-        results = self.learners.gather(own)
+        """Call `work` once for each disk, and return the results by keeper on every rank.
+
+        If it raises a UserError or an OSError, all ranks raise a UserError.
+        """
+
+        def attempt() -> Result | None:
+            try:
+                return work() if self.is_keeper else None
+            except OSError as error:
+                raise MachineError(f"cannot use the run's folder: {error}") from error
+
+        results = self.learners.gather(self.learners.all_or_none(attempt, "using the run folder"))
         return {keeper: results[keeper] for keeper in self.keepers}
 
 
@@ -113,11 +128,6 @@ def warn_if_lost_at_requeue(folder: Path, learners: Learners) -> None:
             folder,
             ", ".join(dict.fromkeys(learners.hosts)),
         )
-
-
-def source_among(held: Mapping[int, object]) -> int | None:
-    """Return the first rank that has any checkpoint, given what each has. Its folder decides which run is meant."""
-    return next((rank for rank, checkpoints in held.items() if checkpoints), None)
 
 
 def _who_sees(path: Path, learners: Learners) -> list[bool]:

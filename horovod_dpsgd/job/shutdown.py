@@ -41,12 +41,12 @@ def abort(reason: str) -> NoReturn:
     _end_job(_announce(reason))
 
 
-def refuse(learners: Learners, reason: object) -> NoReturn:
-    """End all ranks with status 2; rank 0 prints the reason in one line. Collective: all must have found it."""
+def refuse(learners: Learners, reason: object, status: int = BAD_INPUT) -> NoReturn:
+    """End all ranks with this status; rank 0 prints the reason in one line. Collective: all must have found it."""
     if learners.rank == 0:
         complain(reason)
     learners.barrier("the end")  # the launcher kills rank 0 when another exits, maybe before the line is printed
-    sys.exit(BAD_INPUT)
+    sys.exit(status)
 
 
 def _end_job_if_failed() -> None:

@@ -43,7 +43,7 @@ def fit(state: RunState, algorithm: DPSGD, step_seconds: float, is_warmed_up: bo
     topology_choice.conclude(recipe, job)
     if (recipe.topology, recipe.compression) != before:
         algorithm.replace_exchange(make_settings(recipe, state.task.samples, learners.size, learners.node_of))
-    if job.rank == 0:
+    if state.disks.is_keeper:
         write_whole(state.folder / CONFIG, recipe.text())
 
     chosen = "whole weights" if recipe.compression == "none" else f"compression={compression:g}"

@@ -54,7 +54,7 @@ class RunState:
         self.schedule = make_schedule(recipe, task.samples)
         self.divergence = DivergenceWatch(task.chance_loss, recipe.warmup_steps(task.samples), self.total_steps)
         keeps_best = bool(recipe.eval_every or recipe.checkpoint_at_end)
-        self.best = BestModel(folder, writes=keeps_best and learners.fixed_group.rank == 0)
+        self.best = BestModel(folder, writes=keeps_best and self.disks.is_keeper)
 
         self.log = SilentRunLog()
         self.measured = StepRecord()
@@ -76,7 +76,7 @@ class RunState:
         return self._seconds_before + time.perf_counter() - self._started
 
     def open_log(self) -> None:
-        """Make this process the one that logs, from the current step on."""
+        """Make this process the one that reports to the user, from the current step on."""
         task = self.task
         self.log = RunLog(
             self.folder, self.recipe, self.step, self.total_steps, task.reported_as, task.tokens_per_sample
@@ -85,6 +85,8 @@ class RunState:
     def begin(self) -> None:
         """Start the clocks and the measurements. Call it before the first step, after any checkpoint is loaded."""
         self.best.begin(self.step)
+        if self.learners.rank == 0 and not self.disks.is_shared:
+            self.best.warn_if_lost()
         if self.recipe.has_model_file and self.disks.is_keeper:
             earlier_code.update(self.folder, self.task, self.model, self.step)
         self.timeline.restart()

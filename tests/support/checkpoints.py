@@ -31,6 +31,9 @@ class OneLearner:
     def all_or_none(self, work, what: str):
         return work()
 
+    def first_problem(self, problems):
+        return problems[0]
+
 
 def state(number: float) -> dict:
     return {"algorithm": {"model": {"w": torch.full((3,), number)}, "optimizer": {"state": {}}}, "seconds": 1.0}

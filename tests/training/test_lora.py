@@ -61,7 +61,7 @@ def test_adapters_alone_are_trained_sent_and_exported(request, monkeypatch, tmp_
 def test_a_base_that_was_left_out_is_checked(tmp_path):
     model = torch.nn.Linear(2, 2)
     state = {"model": model.state_dict()}
-    frozen_base.leave_out(state, ["weight"], tmp_path)
+    torch.save(frozen_base.leave_out(state, ["weight"]), tmp_path / frozen_base.FILE)
     assert "weight differs" in error_line(DataError, frozen_base.restore, dict(state), torch.nn.Linear(2, 2))
     frozen_base.restore(state, model)
     assert state["model"]["weight"].equal(frozen_base.saved(tmp_path)["weight"])

@@ -190,7 +190,8 @@ class Coordinator(ABC):
         """Call it after each interval, when that is logged and evaluated."""
 
     @abstractmethod
-    def write_result(self, result: dict[str, Any]) -> None: ...
+    def write_result(self, result: dict[str, Any]) -> None:
+        """Raises CheckpointError on all ranks afterwards, if the final save has failed."""
 
     # What this rank knows about the job. These are not collective
 

@@ -6,7 +6,7 @@ once, and all learners meet after each interval.
 
 import os
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import cached_property, partial
 from typing import Any, cast
@@ -20,7 +20,6 @@ from horovod_dpsgd.job.seeds import seed_everything, seed_for
 from horovod_dpsgd.job.signals import Asked, Pace, Requests, Rounds
 from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
-from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.system.processes import is_launched
 from horovod_dpsgd.training import link_choice
 from horovod_dpsgd.training.config import topology_choice
@@ -31,8 +30,10 @@ from horovod_dpsgd.training.result import counted, measurements_of, staleness
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage import frozen_base, upgrade
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, learner_tensors
+from horovod_dpsgd.training.storage.checkpoints.failures import Failures
+from horovod_dpsgd.training.storage.checkpoints.manifest import Lineage, Manifest
 from horovod_dpsgd.training.storage.export import model_folder
-from horovod_dpsgd.training.storage.run_log import CONFIG, RESULT
+from horovod_dpsgd.training.storage.run_log import RESULT, RunFiles
 from horovod_dpsgd.training.task import Part
 
 SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between two synchronizations
@@ -41,7 +42,7 @@ SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between
 class FixedCoordinator(Coordinator):
     """All that does not depend on who takes which batch. An interval ends by setting `state.step` and `_request`."""
 
-    def __init__(self, state: RunState, resume_from: checkpoint.Manifest | None, requests: Requests) -> None:
+    def __init__(self, state: RunState, resume_from: Manifest | None, requests: Requests) -> None:
         super().__init__(state)
         recipe = self.recipe
         learners = self.learners
@@ -56,13 +57,22 @@ class FixedCoordinator(Coordinator):
         seed_everything(seed_for("learner", recipe.seed, learners.rank))  # dropout, augmentation
         self._requests = requests
         self._request = Asked.NOTHING
-        self._writes_base = recipe.save_frozen and self.is_first
+        self._must_write_base = recipe.save_frozen
         self._last_good = resume_from.folder if resume_from else None
+        self._checkpoint_step = resume_from.step if resume_from else None  # of the last save, even if that has failed
+        self._final_error: CheckpointError | None = None  # it ends the job when each disk has got what it can take
+        self._lineage = resume_from.lineage if resume_from else learners.broadcast(Lineage.new())
         if resume_from is not None:
             self._resume(resume_from)
         self._logged = state.step  # up to which the mean losses are logged
+        state.disks.by_keepers(self._open_log)
+
+    def _open_log(self) -> None:
+        state = self.state
         if self.is_first:
             state.open_log()
+        else:
+            state.log = RunFiles(state.folder, self.recipe, state.step)
 
     def _make_algorithm(self) -> None:
         self.algorithm = make_algorithm(self.recipe, self.task.samples, self.state.model, self.learners)
@@ -169,13 +179,16 @@ class FixedCoordinator(Coordinator):
                 raise Interrupted(name)
 
     def _try_to_save(self) -> bool:
-        """Return whether a checkpoint was saved. A failure ends the job only if no other save would follow."""
+        """Return whether every disk has saved a checkpoint. A failure ends the job only if no other save follows."""
         try:
             self._save()
         except CheckpointError as error:
-            if self._request is Asked.END or (self.state.is_at_end and self._is_scheduled()):
+            if self.state.is_at_end and self._is_scheduled():
+                self._final_error = error
+            elif self._request is Asked.END:
                 raise
-            self.state.log.say(f"warning: step {self.state.step} is not saved, but training continues: {error}")
+            else:
+                self.state.log.say(f"warning: step {self.state.step} is not saved, but training continues: {error}")
             return False
         return True
 
@@ -184,9 +197,9 @@ class FixedCoordinator(Coordinator):
         learners = self.learners.without_timeout()
         state.best.wait()  # a run that resumes from here does not repeat the evaluation
         saved = self._leave_out_common({"algorithm": self._algorithm_state(), **state.state_dict()})
-        checkpoint.on_all_or_none(self._copy_recipe, learners)
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
         is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
+        self._checkpoint_step = state.step
         self._last_good = checkpoint.save(
             state.folder / "checkpoints",
             state.step,
@@ -199,12 +212,21 @@ class FixedCoordinator(Coordinator):
             write_shards=self._shard_writer(),
             last_good=self._last_good,
             disks=state.disks,
+            lineage=self._lineage,
         )
 
-    def _copy_recipe(self) -> None:
-        """Let the folder of each further disk hold a run that can be resumed without the first."""
-        if self.state.disks.is_keeper and not self.is_first:
-            write_whole(self.state.folder / CONFIG, self.recipe.text())
+    def _write_on_each_disk(self, what: str, write: Callable[[], object]) -> bool:
+        """Call `write` once for each disk, and return whether all have succeeded. Collective.
+
+        A failure is a warning. At the end of the run, one of the first disk, where the user looks, fails the job.
+        """
+        failures = Failures(self.state.disks)
+        failures.attempt_by_keepers(write)
+        if 0 in failures.ranks and self.state.is_at_end:
+            self._final_error = self._final_error or failures.error()
+        if failures.ranks:
+            self.state.log.say(f"warning: {what} is not saved: {failures.error()}")
+        return not failures.ranks
 
     def _leave_out_common(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return this rank's state without the tensors that the first rank of this learner writes."""
@@ -223,35 +245,35 @@ class FixedCoordinator(Coordinator):
 
     def keep_final_mean(self) -> None:
         state = self.state
-        last = self._last_good
-        if not last or checkpoint.step_of(last) != state.step:
+        if self._checkpoint_step != state.step or self.recipe.shard_model:
             return
 
-        def write() -> None:
-            if self.is_first and last.exists() and checkpoint.Manifest.read(last).disks:
-                mean = {"model": state.model.state_dict()}
-                frozen_base.leave_out(mean, model_folder.base_weights(state.folder, state.model), None)
-                write_state(last / checkpoint.MEAN, copy_state(mean))
+        def make_mean() -> dict[str, Any]:
+            mean = {"model": state.model.state_dict()}
+            frozen_base.leave_out(mean, model_folder.base_weights(state.folder, state.model))
+            return dict(copy_state(mean))
 
-        if not state.disks.is_shared:
-            checkpoint.on_all_or_none(write, self.learners.without_timeout())
+        folder = checkpoint.folder_of(state.folder / "checkpoints", state.step)
+        last = Manifest(folder, state.step, self.learners.size, {}, self.task.known_by(), lineage=self._lineage)
+        self._write_on_each_disk("the final model", partial(checkpoint.save_mean, last, make_mean))
 
     def _algorithm_state(self) -> dict[str, Any]:
         """Return the algorithm's state for this rank's file of a checkpoint, without LoRA's frozen base."""
         state = self.state
-        base = self.learners.without_timeout().by_first(partial(model_folder.base_weights, state.folder, state.model))
-        self.algorithm.uncopied_keys = base
+        names = self.learners.without_timeout().by_first(partial(model_folder.base_weights, state.folder, state.model))
+        self.algorithm.uncopied_keys = names
         saved = self.algorithm.state_dict()
-        leave_out = partial(frozen_base.leave_out, saved, base, state.folder if self._writes_base else None)
-        checkpoint.on_all_or_none(leave_out, self.learners.without_timeout())
-        self._writes_base = False
+        base = frozen_base.leave_out(saved, names)
+        if base and self._must_write_base:
+            write = partial(write_state, state.folder / frozen_base.FILE, base)
+            self._must_write_base = not self._write_on_each_disk("the frozen base", write)
         return saved
 
     def _shard_writer(self) -> checkpoint.ShardWriter | None:
         """Return the function that writes what a checkpoint holds beside the ranks' own files."""
         return None
 
-    def _resume(self, manifest: checkpoint.Manifest) -> None:
+    def _resume(self, manifest: Manifest) -> None:
         state = self.state
         learners = self.learners
         state.check_resume(str(manifest.folder), manifest.step, manifest.data)
@@ -259,6 +281,7 @@ class FixedCoordinator(Coordinator):
             saved = checkpoint.load(manifest, learners)
         else:
             saved = self._read_mean(manifest)
+            self._lineage = learners.broadcast(Lineage.new(manifest.lineage.run))
             saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
             self.resume_remark = f", from the mean model of {counted(len(manifest.ranks_in_job()), 'rank')}"
@@ -268,13 +291,13 @@ class FixedCoordinator(Coordinator):
         self._load_algorithm(saved["algorithm"], manifest)
         state.step = manifest.step
 
-    def _read_mean(self, manifest: checkpoint.Manifest) -> dict[str, Any]:
+    def _read_mean(self, manifest: Manifest) -> dict[str, Any]:
         """Return the state to resume from if the checkpoint was saved by other ranks than the job has now."""
         may_be_slow = self.must_fit_to_link or not isinstance(self.recipe.compression, str)
         spares_the_link = self.learners.nodes > 1 and may_be_slow
         return checkpoint.load_mean(manifest, self.learners, on_each_host=spares_the_link)
 
-    def _load_algorithm(self, saved: dict[str, Any], manifest: checkpoint.Manifest) -> None:
+    def _load_algorithm(self, saved: dict[str, Any], manifest: Manifest) -> None:
         """Load the result of `_algorithm_state`."""
         self.learners.without_timeout().all_or_none(partial(frozen_base.restore, saved, self.state.model), "resuming")
         if manifest.members and isinstance(self.algorithm, Decentralized):
@@ -283,7 +306,9 @@ class FixedCoordinator(Coordinator):
         self.algorithm.load_state_dict(saved)
 
     def write_result(self, result: dict[str, Any]) -> None:
-        self.state.log.end(RESULT, result)
+        self._write_on_each_disk("the result", partial(self.state.log.end, RESULT, result))
+        if self._final_error:
+            raise self._final_error
 
     # The job
 
@@ -318,7 +343,7 @@ class LockstepCoordinator(FixedCoordinator):
         try:
             with super().running():
                 yield
-        except Interrupted:  # unlike other exceptions, it is raised on all ranks
+        except (Interrupted, CheckpointError):  # unlike other exceptions, they are raised on all ranks
             self._rounds.close()
             raise
         self._rounds.close()
@@ -344,7 +369,7 @@ class LockstepCoordinator(FixedCoordinator):
 class CounterCoordinator(FixedCoordinator):
     """Every learner takes the next part of a global batch that nobody has taken, so a slow one takes fewer."""
 
-    def __init__(self, state: RunState, resume_from: checkpoint.Manifest | None, requests: Requests) -> None:
+    def __init__(self, state: RunState, resume_from: Manifest | None, requests: Requests) -> None:
         super().__init__(state, resume_from, requests)
         self._counter = SharedCounter(self.learners, state.step * self.learners.size)
         self._next: StepBatches | None = None  # a batch that this learner has taken for a later interval

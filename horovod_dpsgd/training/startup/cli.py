@@ -2,11 +2,13 @@
 
 import logging
 import os
+import socket
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -18,9 +20,10 @@ from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import refuse
 from horovod_dpsgd.job.signals import Requests
+from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.system.own_code import is_installed
-from horovod_dpsgd.system.processes import environment_local_rank, is_elastic
-from horovod_dpsgd.terminal.command_line import exit_on_user_error, give_up
+from horovod_dpsgd.system.processes import environment_local_rank, environment_local_size, environment_size, is_elastic
+from horovod_dpsgd.terminal.command_line import give_up
 from horovod_dpsgd.terminal.progress import bar
 from horovod_dpsgd.training import messages
 from horovod_dpsgd.training.config import job_recipe
@@ -36,6 +39,7 @@ from horovod_dpsgd.training.storage.run_log import CONFIG
 
 __all__ = ["TaskFactory", "main", "make_task"]
 
+FAILED_STATUS = 1
 INTERRUPTED_STATUS = 143  # 128 + SIGTERM, as shells report it
 
 
@@ -57,13 +61,12 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
         args = parser(description, default_recipe, recipe_folder, tasks).parse_args()
 
     def checked_recipe(of_job: str = "") -> Recipe:
-        with _reporting_errors():
-            recipe = read_recipe(args, recipe_folder, default_recipe, of_job=of_job)
-            if recipe.task not in tasks:
-                raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
-            if is_elastic():
-                check_recipe(recipe)
-            return recipe
+        recipe = read_recipe(args, recipe_folder, default_recipe, of_job=of_job)
+        if recipe.task not in tasks:
+            raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")
+        if is_elastic():
+            check_recipe(recipe)
+        return recipe
 
     requests = Requests()
     handling_signals: AbstractContextManager[object]
@@ -82,9 +85,15 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
             _train(trainer)
 
 
-def _reporting_errors() -> AbstractContextManager[None]:
-    """Exit if the block raises a UserError. All ranks find it, but one per host prints it, because hosts may differ."""
-    return exit_on_user_error(speaks=environment_local_rank() == 0)
+@contextmanager
+def _reporting_errors() -> Iterator[None]:
+    """Exit if the block raises a UserError. Hosts may differ and cannot compare yet, so one rank of each prints it."""
+    try:
+        yield
+    except UserError as error:
+        has_other_hosts = environment_size() > environment_local_size()
+        place = f"on {socket.gethostname()}: " if has_other_hosts else ""
+        give_up(f"{place}{error}", speaks=environment_local_rank() == 0)
 
 
 def _connect_fixed_group(args: Namespace, checked_recipe: Callable[..., Recipe]) -> tuple[Learners, Recipe]:
@@ -95,14 +104,27 @@ def _connect_fixed_group(args: Namespace, checked_recipe: Callable[..., Recipe])
         checked_recipe: Reads this host's recipe, or the run's if it is given that as text.
     """
     # Without a shared folder, a host that resumes may lack the run's recipe, or have an outdated one
-    recipe = None if args.resume and args.output else checked_recipe()
     with _reporting_errors():
+        recipe = None if args.resume and args.output else checked_recipe()
         learners = connect()
-        if recipe is None:
-            recipe = checked_recipe(other_disks.stored_recipe(args.output, learners))
+    try:
+        recipe = recipe or _recipe_of_run(args.output, learners, checked_recipe)
         recipe.check_launcher(learners.group.uses_mpi)
+    except UserError as error:
+        refuse(learners, error)
     hardware.use_threads(replace(learners, stall_timeout=recipe.stall_timeout))
     return learners, recipe
+
+
+def _recipe_of_run(folder: Path, learners: Learners, checked_recipe: Callable[..., Recipe]) -> Recipe:
+    """Return the recipe of a command that may resume. Collective. Raises UserError on all ranks."""
+    text, host = other_disks.stored_recipe(folder, learners)
+    try:
+        return learners.all_or_none(partial(checked_recipe, text), "reading the recipe")
+    except UserError as error:
+        if not host:
+            raise
+        raise RecipeError(f"with the run that {host} has in {folder}: {error}") from error
 
 
 def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) -> tuple[Learners, Recipe]:
@@ -114,11 +136,14 @@ def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) ->
     """
     # A host that resumes without a copy of the run folder can only get the recipe from the others.
     lacks_recipe = args.resume and args.output and not os.path.exists(args.output / CONFIG)
-    recipe = None if lacks_recipe else checked_recipe()
+    with _reporting_errors():
+        recipe = None if lacks_recipe else checked_recipe()
     learners = init()
     leader = cast(ElasticLearners, learners).leader
     if recipe is None:
-        recipe = checked_recipe(job_recipe.share(leader, None))
+        of_job = job_recipe.share(leader, None)
+        with _reporting_errors():
+            recipe = checked_recipe(of_job)
     if args.output is None:
         with _reporting_errors():
             recipe = recipe.model_copy(update=kept_by_job(job_recipe.default_folder(leader.options.job, recipe)))
@@ -145,6 +170,11 @@ def _train(trainer: Trainer) -> None:
         if is_elastic():  # only after other errors may a replacement succeed
             give_up(error)
         raise
+    except CheckpointError as error:
+        if is_elastic():
+            raise
+        trainer.close()
+        refuse(trainer.state.learners, f"the last checkpoint is not saved: {error}", FAILED_STATUS)
     trainer.close()
     if result is None:
         learners = trainer.state.learners

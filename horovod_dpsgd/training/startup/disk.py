@@ -1,6 +1,7 @@
 """Warn before the first step if the disk cannot hold the checkpoints of a fixed group."""
 
 import shutil
+import socket
 from pathlib import Path
 
 from horovod_dpsgd.training.config.from_recipe import members
@@ -25,13 +26,15 @@ def check(state: RunState) -> None:
 
     each = _stored_models(state) * (model_bytes + count_moments(recipe) * trained_bytes)
     best_models = 2 if recipe.eval_every else 1  # a better one is written beside the last
-    needed = count * each + best_models * model_bytes + recipe.save_frozen * base_bytes
+    final_means = int(not state.disks.is_shared)
+    needed = count * each + (best_models + final_means) * model_bytes + recipe.save_frozen * base_bytes
     disk = shutil.disk_usage(state.folder)
     room = disk.free + _stored_bytes(state.folder)
     if disk.total and needed > room:  # a mounted bucket may report no size
         warn_once(
-            f"the disk of {state.folder} has room for {room / 1e9:.3g} GB, but the run may need {needed / 1e9:.3g} GB: "
-            f"up to {count} checkpoint(s) of {each / 1e9:.3g} GB, and its best model. Free some space, or lower --keep"
+            f"the disk of {state.folder} on {socket.gethostname()} has room for {room / 1e9:.3g} GB, but the run may "
+            f"need {needed / 1e9:.3g} GB: up to {count} checkpoint(s) of {each / 1e9:.3g} GB, and its best model. "
+            "Free some space, or lower --keep"
         )
 
 

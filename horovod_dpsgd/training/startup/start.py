@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from horovod_dpsgd.errors import DataError, RecipeError
-from horovod_dpsgd.job.disks import Disks
+from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
@@ -25,7 +25,7 @@ from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
 from horovod_dpsgd.training.storage import best_model, earlier_runs, other_disks, run_folder
-from horovod_dpsgd.training.storage.checkpoints import checkpoint, search
+from horovod_dpsgd.training.storage.checkpoints import checkpoint, proof, search
 from horovod_dpsgd.training.storage.export import base_files, model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
@@ -53,8 +53,11 @@ def prepare(
     disks = Disks.find(folder, ranks)
     if not disks.is_shared:
         _open_other_disks(folder, recipe, disks, bool(args.resume), is_elastic=bool(leader))
-    manifest = _newest_checkpoint(folder, recipe, disks, args.resume_average) if args.resume else None
-    other_disks.complete(folder, disks)
+    manifest = None
+    if args.resume and not leader:
+        ranks_by_learner = members(recipe, learners.node_of)
+        manifest = search.for_job(folder / "checkpoints", disks, say, args.resume_average, ranks_by_learner)
+        other_disks.describe_run(folder, disks)
     if not leader:
         keeps_learners = manifest is not None and manifest.fits(members(recipe, learners.node_of))
         topology_choice.reopen_on_other_hosts(recipe, learners, keeps_learners)
@@ -71,10 +74,11 @@ def prepare(
         say(f"the global batch size is {change}, to suit {learners.size} ranks (--batch-size sets another)")
     if not leader:
         check_consistency(learners, recipe)  # now with the modules that the task has imported
-        if args.resume and _has_ended(folder, recipe, task, manifest, learners):
+        if args.resume and _has_ended(folder, recipe, task, manifest, disks):
             if manifest and manifest.data and task.continues(manifest.data):
                 disks.by_keepers(partial(_restore_files, folder, recipe, task))
             return None
+        _begin_on_disks(folder, recipe, disks)
     trainer = Trainer(recipe, task, learners, folder, manifest, requests, disks)
     if recipe.amp:
         kernels.check_recurrent_layers(trainer.model, warn_once)
@@ -96,23 +100,12 @@ def _restore_files(folder: Path, recipe: Recipe, task: Task) -> None:
     run_folder.write_task(folder, task, model)
 
 
-def _newest_checkpoint(folder: Path, recipe: Recipe, disks: Disks, may_average: bool) -> checkpoint.Manifest | None:
-    ranks = disks.learners
-    manifest = search.find(folder / "checkpoints", disks, say, may_average)
-    if not manifest or may_average:
-        return manifest
-    if manifest.learners != ranks.size:
-        problem = f"was saved by {manifest.learners} ranks, but this job has {ranks.size}:"
-    elif manifest.is_sharded and not manifest.fits(members(recipe, ranks.node_of)):
-        problem = f"was sharded over the ranks {manifest.members}, but this job groups its ranks differently:"
-    elif away := manifest.ranks_without_own_file():
-        problem = (
-            f"has no file of rank {away[0]} on {ranks.hosts[away[0]]}. To resume exactly, list the hosts in their "
-            "earlier order, or copy the file there. Otherwise"
-        )
-    else:
-        return manifest
-    raise RecipeError(f"{manifest.folder} {problem} --resume-average starts them from the mean")
+def _begin_on_disks(folder: Path, recipe: Recipe, disks: Disks) -> None:
+    """Prepare the disks of a fixed group that is going to train. Collective."""
+    if recipe.checkpoint_every or recipe.checkpoint_at_end or recipe.checkpoint_minutes:
+        proof.prove(folder / "checkpoints", disks)
+        warn_if_lost_at_requeue(folder, disks.learners)
+    other_disks.catch_up(folder, disks)
 
 
 def _build_task(recipe: Recipe, make: TaskFactory, learners: Learners, folder: Path) -> Task:
@@ -151,15 +144,18 @@ def _check_resumable(task: Task) -> None:
         raise DataError(f"{task.resume_problem}: restore them, or start a new run on the present data with --init-from")
 
 
-def _has_ended(folder: Path, recipe: Recipe, task: Task, newest: checkpoint.Manifest | None, ranks: Learners) -> bool:
+def _has_ended(folder: Path, recipe: Recipe, task: Task, newest: checkpoint.Manifest | None, disks: Disks) -> bool:
     """Return whether nothing is left to do for the run in `folder`, and if so print that. Collective."""
     total = recipe.total_steps(task.samples)
-    steps = ranks.by_first(partial(_ended_after, folder, total, newest, recipe.checkpoint_at_end))
-    if steps is not None and ranks.rank == 0:
+    by_disk = disks.by_keepers(partial(_ended_after, folder, total, newest, recipe.checkpoint_at_end))
+    source = other_disks.newest_disk(folder, disks)
+    steps = by_disk[source]
+    if steps is not None and disks.learners.rank == 0:
         advice = "--max-steps or --epochs trains longer, unless it has diverged"
         if recipe.has_fixed_length:
             advice = "its schedule cannot be extended, but --init-from starts a new one"
-        print(f"{folder}: the run has already ended, after {steps} steps ({advice})")
+        place = f" on {disks.learners.hosts[source]}" if source else ""
+        print(f"{folder}{place}: the run has already ended, after {steps} steps ({advice})")
     return steps is not None
 
 
@@ -173,6 +169,8 @@ def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, s
         return None
     steps: int = result["steps"]
     saved = newest.step if newest else 0
+    if steps < saved:  # the run has gone on without this disk
+        return None
     done = saved if saves_at_end else steps
     return steps if done >= total or result["ended"] == "diverged" else None
 
@@ -211,7 +209,7 @@ def _open_other_disks(folder: Path, recipe: Recipe, disks: Disks, resume: bool, 
         raise RecipeError(f"{problem}: {who} need --output on a shared file system")
     disks.by_keepers(lambda: _claim(folder, resume) if ranks.rank else None)
     if ranks.rank == 0:
-        say(f"{problem}, so each host keeps its own checkpoints. The logs and the model will be on {ranks.hosts[0]}")
+        say(f"{problem}, so each host keeps its own checkpoints, and a copy of the model")
 
 
 def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:

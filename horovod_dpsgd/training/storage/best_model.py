@@ -1,7 +1,7 @@
 """Keep the evaluated mean with the lowest held-out loss, or whatever `Task.best_by` names, in RUN/best.pt.
 
-Every learner holds the mean while it is evaluated, so keeping it needs no communication. In an elastic job each learner
-offers it to its own disk, and so it survives the loss of a host.
+Every learner holds the mean while it is evaluated, so keeping it needs no communication. Each disk gets it from
+its own ranks, and so it survives the loss of a host.
 
 Many scripts write a best.pt of their own. If the name is taken, the run uses RUN/.horovod_dpsgd/best.pt.
 """
@@ -9,6 +9,7 @@ Many scripts write a best.pt of their own. If the name is taken, the run uses RU
 import math
 import os
 import pickle
+import socket
 from collections import deque
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
@@ -19,7 +20,7 @@ from torch import nn
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
-from horovod_dpsgd.system.files import write_whole
+from horovod_dpsgd.system.files import atomic_file, write_whole
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.startup.task_checks import warn_once
@@ -104,6 +105,11 @@ class BestModel:
                 self.note(saved)
                 self._saved = saved
 
+    def warn_if_lost(self) -> None:
+        """Call it after `begin`, if this disk should have the model of the best evaluation."""
+        if self._writes and self.record and is_better(self.record, self._saved):
+            say(f"warning: the best model, of step {self.record['step']}, is on no disk of this job")
+
     def note(self, record: Record) -> bool:
         """Return whether this evaluation is the best so far, and if so remember it."""
         is_best = is_better(record, self.record)
@@ -116,7 +122,7 @@ class BestModel:
         record = record_of(step, heldout, task)
         if self.would_save(record):
             state = {"record": record, "model": model.state_dict()}
-            frozen_base.leave_out(state, model_folder.base_weights(self._run, model), None)
+            frozen_base.leave_out(state, model_folder.base_weights(self._run, model))
             self.save(copy_state(state))
         return self.note(record)
 
@@ -148,7 +154,29 @@ class BestModel:
                 if is_better(state["record"], saved):
                     write_state(path, state)
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
-            say(f"warning: the best model, of step {state['record']['step']}, is not saved: {error}")
+            _warn_unsaved(f"the best model, of step {state['record']['step']},", error)
+
+
+def take_copy(run: Path, content: bytes | bytearray) -> None:
+    """Store the file that another disk has."""
+    path = place(run)
+    try:
+        path.parent.mkdir(exist_ok=True)
+        with atomic_file(path) as file:
+            file.write(content)
+    except OSError as error:
+        _warn_unsaved("the best model", error)
+
+
+def _warn_unsaved(model: str, error: Exception) -> None:
+    say(f"warning: {model} is not saved on {socket.gethostname()}: {error}")
+
+
+def set_aside(run: Path) -> None:
+    """Rename the folder's best model, which may be of another run."""
+    path, record = _locate(run)
+    if record:
+        user_files.set_aside(path)
 
 
 def set_aside_foreign(run: Path) -> None:
@@ -179,6 +207,11 @@ def _locate(run: Path) -> tuple[Path, Record | None]:
     record = record_in(usual)
     is_taken = os.path.lexists(usual) and not record
     return other if is_taken else usual, record
+
+
+def place(run: Path) -> Path:
+    """Return where the run's best model is, or is to be written."""
+    return _locate(run)[0]
 
 
 def saved_record(run: Path) -> Record | None:

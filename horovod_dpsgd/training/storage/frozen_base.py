@@ -16,14 +16,12 @@ from horovod_dpsgd.system.checkpoint_files import damage, peek, write_state
 FILE = "frozen.pt"
 
 
-def leave_out(state: dict[str, Any], names: Collection[str], run: Path | None) -> None:
-    """Remove these weights from an algorithm's state. If a run folder is given, write them there."""
-    if not names:
-        return
+def leave_out(state: dict[str, Any], names: Collection[str]) -> dict[str, Tensor]:
+    """Remove these weights from an algorithm's state, and return them."""
     base = {name: state["model"].pop(name) for name in names}
-    state["left_out"] = fingerprints(base, names)
-    if run:
-        write_state(run / FILE, base)
+    if base:
+        state["left_out"] = fingerprints(base, names)
+    return base
 
 
 def write_once(run: Path, model: nn.Module, without: Collection[str]) -> None:

@@ -1,67 +1,160 @@
-"""Give every disk of a fixed group what a resume reads beside the checkpoints.
+"""Give every disk of a fixed group what a resume reads beside the checkpoints, from the disk with the newest work.
 
-Each disk's keeper writes these files by itself, so they cross the link only to a disk that is new to the run.
+Each disk's keeper writes these files by itself, so they cross the link only to a disk that has missed them.
 """
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
-from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.job.disks import Disks, source_among
+import torch
+
+from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import write_whole
-from horovod_dpsgd.training.storage import run_folder
+from horovod_dpsgd.training.storage import best_model, frozen_base, run_folder, user_files
+from horovod_dpsgd.training.storage.checkpoints import manifest
 from horovod_dpsgd.training.storage.export import model_folder
-from horovod_dpsgd.training.storage.run_log import CONFIG
+from horovod_dpsgd.training.storage.run_log import CONFIG, INTERRUPTED, METRICS, RESULT
 
 WEIGHTS = (".pt", ".bin", ".safetensors")  # such as a best model. No resume needs them
+CHUNK_BYTES = 2**26  # a broadcast copies what it sends
+
+Files = dict[Path, bytes]
 
 
-def stored_recipe(folder: Path, learners: Learners) -> str:
-    """Return the text of the run's recipe if this rank's folder has another or none, and otherwise "". Collective.
+class Progress(NamedTuple):
+    """How far the run in a folder has come. Of two folders, the greater has the newer work.
 
-    The run's is that of the first rank with a checkpoint, or else rank 0's.
+    Attributes:
+        saved: The step of its newest checkpoint, or -1.
+        ended: The step of its result, or -1. A run need not save checkpoints.
+    """
+
+    saved: int
+    ended: int
+    has_recipe: bool
+
+    @classmethod
+    def of(cls, folder: Path) -> "Progress":
+        saved = max(map(manifest.step_of, manifest.folders(folder / "checkpoints")), default=-1)
+        return cls(saved, run_folder.read_result(folder).get("steps", -1), os.path.exists(folder / CONFIG))
+
+
+def _foremost(progress: dict[int, Progress]) -> int:
+    """Return the first of the ranks whose folders have the newest work."""
+    return max(progress, key=progress.__getitem__)
+
+
+def newest_disk(folder: Path, disks: Disks) -> int:
+    """Return the keeper of the disk with the newest work. Collective."""
+    return _foremost(disks.by_keepers(partial(Progress.of, folder)))
+
+
+def stored_recipe(folder: Path, learners: Learners) -> tuple[str, str]:
+    """Return the run's recipe, which is that of the folder with the newest work. Collective.
+
+    Returns:
+        Its text, or "" if this rank's folder has the same. And its host, or "" if all folders have the same.
     """
     own = ""
     with suppress(OSError, ValueError):  # it is reported when the recipe is read
         own = (folder / CONFIG).read_text(encoding="utf-8")
-    have_checkpoints = learners.gather(bool(own) and run_folder.has_checkpoint(folder))
-    source = source_among(dict(enumerate(have_checkpoints))) or 0
+    progress = Progress.of(folder) if own else Progress(-1, -1, False)
+    source = _foremost(dict(enumerate(learners.gather(progress))))
     text = str(learners.broadcast(own, source))
-    return "" if text == own else text
+    is_everywhere = all(learners.gather(text == own))
+    return "" if text == own else text, "" if is_everywhere else learners.hosts[source]
 
 
-def complete(folder: Path, disks: Disks) -> None:
-    """Copy the run's description to each disk without a checkpoint, from the first that has one. Collective."""
+def describe_run(folder: Path, disks: Disks) -> None:
+    """Give each disk without a checkpoint the run's recipe, export and records, which its task reads. Collective."""
+    progress = disks.by_keepers(partial(Progress.of, folder))
+    source = _foremost(progress)
+    new_disks = [keeper for keeper, each in progress.items() if each.saved < 0]
+    if new_disks and source not in new_disks:
+        files = _from(source, disks, partial(_description, folder))
+        disks.by_keepers(lambda: _take_description(folder, files) if disks.learners.rank in new_disks else None)
+
+
+def catch_up(folder: Path, disks: Disks) -> None:
+    """Give each disk the metrics and the best model that it has missed. Call it when the job will train."""
     if disks.is_shared:
         return
-    learners = disks.learners
-    have_checkpoints = disks.by_keepers(partial(run_folder.has_checkpoint, folder))
-    if all(have_checkpoints.values()):
+    progress = disks.by_keepers(partial(Progress.of, folder))
+    source = _foremost(progress)
+    if progress[source].saved < 0:
+        disks.by_keepers(partial(model_folder.remove, folder))  # an earlier start may have left another model's
         return
-    source = source_among(have_checkpoints)
-    files = {}
-    if source is not None:
-        files = disks.by_keepers(lambda: _read(folder) if learners.rank == source else {})[source]
-    disks.by_keepers(lambda: None if have_checkpoints[learners.rank] else _replace(folder, files))
+    behind = [keeper for keeper, each in progress.items() if each.saved < progress[source].saved]
+    if behind:
+        files = _from(source, disks, partial(_read, folder, [folder / METRICS]))
+        disks.by_keepers(lambda: _write(folder, files) if disks.learners.rank in behind else None)
+    _share_best_model(folder, disks)
 
 
-def _read(folder: Path) -> dict[Path, bytes]:
+def _from(source: int, disks: Disks, read: Callable[[], Files]) -> Files:
+    files: Files = {}
+    disks.by_keepers(lambda: files.update(read()) if disks.learners.rank == source else None)
+    return dict(disks.learners.broadcast(files, source))
+
+
+def _description(folder: Path) -> Files:
     paths = [folder / CONFIG, *(folder / model_folder.FOLDER).rglob("*"), *(folder / run_folder.RECORDS).rglob("*")]
-    wanted = [path for path in paths if os.path.isfile(path) and path.suffix not in WEIGHTS]
-    try:
-        return {path.relative_to(folder): path.read_bytes() for path in wanted}
-    except OSError as error:
-        raise UserError(f"cannot read {error.filename}: {error.strerror}") from error
+    return _read(folder, [path for path in paths if path.suffix not in WEIGHTS])
 
 
-def _replace(folder: Path, files: dict[Path, bytes]) -> None:
-    try:
-        model_folder.remove(folder)  # an earlier start may have left that of another model
-        for name, content in files.items():
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            write_whole(folder / name, content)
-    except OSError as error:
-        raise UserError(f"cannot write to {folder}: {error.strerror}") from error
+def _take_description(folder: Path, files: Files) -> None:
+    own = _description(folder)
+    if files.items() <= own.items():
+        return
+    if own.get(Path(CONFIG)) != files.get(Path(CONFIG)):  # then these may be of another run
+        for name in (CONFIG, METRICS, RESULT, INTERRUPTED, frozen_base.FILE):
+            user_files.set_aside(folder / name)
+        best_model.set_aside(folder)
+    model_folder.remove(folder)
+    _write(folder, files)
+
+
+def _read(folder: Path, paths: list[Path]) -> Files:
+    return {path.relative_to(folder): path.read_bytes() for path in paths if os.path.isfile(path)}
+
+
+def _write(folder: Path, files: Files) -> None:
+    for name, content in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        write_whole(folder / name, content)
+
+
+def _share_best_model(folder: Path, disks: Disks) -> None:
+    learners = disks.learners
+    records = disks.by_keepers(partial(best_model.saved_record, folder))
+    source = 0
+    for keeper, record in records.items():
+        if record and best_model.is_better(record, records[source]):
+            source = keeper
+    best = records[source]
+    receivers = [keeper for keeper, record in records.items() if best and best_model.is_better(best, record)]
+    if not receivers:
+        return
+    involved = [source, *receivers]
+    group = learners.among(involved if learners.rank in involved else [learners.rank])
+    if learners.rank in involved:
+        content = _broadcast_file(best_model.place(folder), group)
+        if learners.rank != source:
+            best_model.take_copy(folder, content)
+    learners.barrier("copying the best model")
+
+
+def _broadcast_file(path: Path, group: Learners) -> bytearray:
+    """Return the content of the first rank's file on all ranks of a group. Collective."""
+    content = bytearray(group.broadcast(path.stat().st_size if group.rank == 0 else None))
+    if group.rank == 0:
+        with path.open("rb") as file:
+            file.readinto(content)
+    for chunk in torch.frombuffer(content, dtype=torch.uint8).split(CHUNK_BYTES):
+        group.broadcast_(chunk)
+    return content

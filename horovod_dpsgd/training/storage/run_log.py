@@ -2,7 +2,8 @@
 
 `result.json` appears when the run has completed or diverged, `interrupted.json` when it was asked to end.
 
-Only rank 0 writes. The other learners have a `SilentRunLog`, so that the training loop need not ask for the rank.
+Rank 0 has the `RunLog`, and the first rank of each other disk its `RunFiles`. The other ranks have a `SilentRunLog`, so
+that the training loop need not ask for the rank.
 """
 
 import json
@@ -66,8 +67,38 @@ class SilentRunLog:
         """Release files and the terminal."""
 
 
-class RunLog(SilentRunLog):
-    """The log of rank 0, in `folder`.
+class RunFiles(SilentRunLog):
+    """The recipe, the metrics and the result in `folder`, with which a disk can stand in for the others.
+
+    Args:
+        done: The steps that a resumed run has already taken.
+    """
+
+    def __init__(self, folder: Path, recipe: Recipe, done: int) -> None:
+        self.folder = folder
+        write_whole(folder / CONFIG, recipe.text())
+        (folder / INTERRUPTED).unlink(missing_ok=True)
+        if (folder / RESULT).exists():  # of a shorter run, which now continues
+            steps = _steps_of_result(folder / RESULT, done)
+            (folder / RESULT).rename(folder / f"result-step-{steps:08d}.json")
+        _keep_lines_until(folder / METRICS, done)
+        self._lines = (folder / METRICS).open("a")
+
+    def metrics(self, step: int, values: dict[str, float]) -> None:
+        with _despite_full_disk():
+            self._lines.write(json.dumps({"step": step} | json_numbers(values)) + "\n")
+            self._lines.flush()
+
+    def end(self, file: str, values: dict[str, Any]) -> None:
+        write_json(self.folder / file, values)
+
+    def close(self) -> None:
+        with _despite_full_disk():
+            self._lines.close()
+
+
+class RunLog(RunFiles):
+    """The log of rank 0, which adds TensorBoard's events, the progress bar and the lines for the user.
 
     Args:
         done: The steps of `total` that a resumed run has already taken.
@@ -79,16 +110,10 @@ class RunLog(SilentRunLog):
     ) -> None:
         from torch.utils.tensorboard import SummaryWriter
 
-        self.folder = folder
+        super().__init__(folder, recipe, done)
         self._batch_size = recipe.batch_size
         self._tokens = tokens
         self._shown_loss = ""
-        write_whole(folder / CONFIG, recipe.text())
-        (folder / INTERRUPTED).unlink(missing_ok=True)
-        if (folder / RESULT).exists():  # of a shorter run, which now continues
-            (folder / RESULT).rename(folder / f"result-step-{done:08d}.json")
-        _keep_lines_until(folder / METRICS, done)
-        self._lines = (folder / METRICS).open("a")
         self._events = SummaryWriter(str(folder), purge_step=done + 1)
         self._bar = progress.bar(f"{task_name or recipe.task} {recipe.algo}", total, done=done)
 
@@ -105,9 +130,8 @@ class RunLog(SilentRunLog):
             yield bar.update
 
     def metrics(self, step: int, values: dict[str, float]) -> None:
+        super().metrics(step, values)
         with _despite_full_disk():
-            self._lines.write(json.dumps({"step": step} | json_numbers(values)) + "\n")
-            self._lines.flush()
             for name, value in values.items():
                 self._events.add_scalar(name, value, step)
         if "train_loss" in values:
@@ -136,14 +160,19 @@ class RunLog(SilentRunLog):
         self._bar.write(line)
         sys.stdout.flush()  # under a launcher it is a pipe, which would hold the line back
 
-    def end(self, file: str, values: dict[str, Any]) -> None:
-        write_json(self.folder / file, values)
-
     def close(self) -> None:
         self._bar.close()
-        for file in (self._events, self._lines):
-            with _despite_full_disk():
-                file.close()
+        with _despite_full_disk():
+            self._events.close()
+        super().close()
+
+
+def _steps_of_result(path: Path, done: int) -> int:
+    """Return the step at which a result is to be filed. A host that has missed some training has an earlier one."""
+    try:
+        return min(done, int(json.loads(path.read_text())["steps"]))
+    except (ValueError, TypeError, KeyError):
+        return done
 
 
 @contextmanager
@@ -152,7 +181,7 @@ def _despite_full_disk() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        warn_once(f"cannot write the run's metrics, so some may be missing: {error.strerror}")
+        warn_once(f"cannot write the run's metrics on {platform.node()}, so some may be missing: {error.strerror}")
 
 
 def describe_speed(samples_per_second: float, tokens_per_sample: int | None) -> str:

@@ -168,6 +168,7 @@ def manifest(keys: Keys, path: Path) -> Keys:
         17: _adding(sharded_over=None),
         18: _manifest_to_18,
         21: _adding(disks=None),
+        25: _manifest_to_25,
     }
     return _apply(steps, keys, path)
 
@@ -176,6 +177,12 @@ def _manifest_to_18(keys: Keys) -> Keys:
     """Until then, only a sharded run recorded the ranks of its learners."""
     members = keys["sharded_over"]
     return keys | {"members": members, "sharded": members is not None}
+
+
+def _manifest_to_25(keys: Keys) -> Keys:
+    """Until then, the parts of a checkpoint were known only by their checksums. A resume passes this one on."""
+    _, checksum = keys["files"]["learner-000.pt"]
+    return keys | {"lineage": {"run": checksum, "branch": ""}, "unsaved": []}
 
 
 def run_state(state: Keys) -> Keys:

@@ -4,12 +4,14 @@ A rank's working directory stands for its host's disk.
 """
 
 import contextlib
+import errno
 import io
 import json
 import os
 import shutil
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -17,8 +19,10 @@ import torch
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job import disks
 from horovod_dpsgd.job.connecting import connect
+from horovod_dpsgd.system.checkpoint_files import write_state
 from horovod_dpsgd.training import Score, Task, main
 from horovod_dpsgd.training.startup import cli
+from horovod_dpsgd.training.storage import best_model
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from horovod_dpsgd.training.storage.export import saved_model
 
@@ -86,8 +90,27 @@ def weights(*places, step=None):
     return saved_model.load([top / place for place in places], step).weights
 
 
-def raise_error(_ranks, error):
-    raise error
+def files(run):
+    """Return the run's files on both disks. Other ranks wait, or they might begin to change them."""
+    ranks.barrier()
+    found = {path: path.read_bytes() for path in top.glob(f"[ab]/{run}/**/*") if path.is_file()}
+    ranks.barrier()
+    return found
+
+
+def logged_steps(path):
+    lines = map(json.loads, (top / path / "metrics.jsonl").read_text().splitlines())
+    return [line["step"] for line in lines if "train_loss" in line]
+
+
+def without_room(path, state):
+    if "algorithm" in state:
+        raise OSError(errno.ENOSPC, "No space left on device")
+    write_state(path, state)
+
+
+def raise_error(_ranks, error, _status=2):
+    raise UserError(error)
 
 
 disks.CACHE_SECONDS, cli.refuse = 0, raise_error
@@ -98,15 +121,17 @@ once(lambda path: path.write_text(RECIPE), "sines.yaml")
 train("run", on=("shared", "shared"))
 assert "each host keeps its own checkpoints" in train("run")
 assert heldout("a/run") == heldout("shared/run")
-assert not (top / "b/run/result.json").exists()
+assert heldout("b/run") == heldout("shared/run")
 for disk, (first, second) in {"a": (0, 1), "b": (2, 3)}.items():
     assert list(map(checkpoint.step_of, checkpoint.folders(top / disk / "run/checkpoints"))) == [6, 4]
     sizes = {path.name: path.stat().st_size for path in (top / disk / "run/checkpoints/step-00000006").glob("learner*")}
     assert sizes.keys() == {checkpoint.file_name(first), checkpoint.file_name(second)}
     assert sizes[checkpoint.file_name(first)] > 3 * 4 * 256**2 > 6 * sizes[checkpoint.file_name(second)]
 
-# The first disk has the final mean. Before the end it takes both
+# Each disk has the final mean and the best model. Before the end it takes both
 torch.testing.assert_close(weights("a/run"), weights("shared/run"), atol=2e-3, rtol=0)
+for other in (weights("b/run"), weights("a/run/best.pt"), weights("b/run/best.pt")):
+    torch.testing.assert_close(other, weights("a/run"), atol=0, rtol=0)
 torch.testing.assert_close(weights("a/run", "b/run", step=4), weights("shared/run", step=4), atol=0, rtol=0)
 with contextlib.redirect_stderr(io.StringIO()) as warning:
     assert "2 of the 4 ranks" in saved_model.load([top / "a/run"], 4).origin
@@ -114,23 +139,53 @@ assert "only 2 of 4 ranks" in warning.getvalue()
 
 # A resume takes the newest step that both have, and is exact
 train("parts", "--max-steps 4")
-for name in ("damaged", "second-gone", "first-gone", "swapped", "one-disk"):
+for name in ("damaged", "second-gone", "first-gone", "swapped", "one-disk", "outage", "full"):
     copy("parts", name)
 once(shutil.rmtree, "b/parts/checkpoints/step-00000004")
 once(lambda path: path.write_bytes(b""), "b/damaged/checkpoints/step-00000004/learner-003.pt")
 for name in ("parts", "damaged"):
     assert "resuming after step 2" in train(name, "--resume --max-steps 6")
     assert heldout(f"a/{name}") == heldout("shared/run")
-assert "has already ended" in train("parts", "--resume auto")
+
+# A command that trains nothing changes nothing, also if the run has no checkpoint
+no_checkpoints = "--resume auto --set checkpoint_every=0 --set checkpoint_at_end=false --set eval_every=2"
+train("only-best", no_checkpoints)
+for name, options in (("parts", "--resume auto"), ("only-best", no_checkpoints)):
+    before = files(name)
+    assert "has already ended" in train(name, options)
+    assert files(name) == before
+once(shutil.rmtree, "a/only-best")
+assert "has already ended" in train("only-best", no_checkpoints)
 
 # A lost disk is never taken for a new run, and the other's learner can carry on
-for name, lost in (("second-gone", "b"), ("first-gone", "a")):
+for name, lost, left in (("second-gone", "b", "a"), ("first-gone", "a", "b")):
     once(shutil.rmtree, f"{lost}/{name}")
     refused("--resume-average resumes after step 4 from the mean of the other 2 of its 4", name, "--resume auto")
-    assert "after step 4, from the mean model of 2 ranks" in train(name, "--resume --resume-average --max-steps 6")
+    with mock.patch.object(best_model.BestModel, "would_save", return_value=False):
+        assert "after step 4, from the mean model of 2 ranks" in train(name, "--resume --resume-average --max-steps 6")
+    assert (top / lost / name / "best.pt").read_bytes() == (top / left / name / "best.pt").read_bytes()
+    assert logged_steps(f"{lost}/{name}") == [2, 4, 6]
     assert json.loads((top / lost / name / "export/classes.json").read_text()) == ["first", "second"]
     assert "resuming after step 6" in train(name, "--resume --max-steps 7")
 refused("is incomplete", "one-disk", "--resume --max-steps 6", on=("a", "a"))
+
+# The second disk has gone on without the first, so far that they have no checkpoint in common
+train("outage", "--resume --resume-average --max-steps 10", on=("b", "b"))
+before = files("outage")
+refused("has step 4, .* has step 10. .*step-00000010 .* --resume-average", "outage", "--resume auto --max-steps 12")
+assert "has already ended, after 10 steps" in train("outage", "--resume auto --resume-average")
+assert files("outage") == before
+assert "resuming after step 10" in train("outage", "--resume auto --resume-average --max-steps 12")
+assert logged_steps("a/outage") == logged_steps("b/outage") == [2, 4, 6, 8, 10, 12]
+
+# A disk without room for a checkpoint costs the other nothing, and both get the model
+with mock.patch.object(checkpoint, "write_state", without_room if ranks.rank > 1 else checkpoint.write_state):
+    refused("the last checkpoint is not saved: .*No space", "full", "--resume --max-steps 10")
+assert list(map(checkpoint.step_of, checkpoint.folders(top / "a/full/checkpoints"))) == [10, 8, 4]
+assert saved_model.load([top / "b/full"]).step == 10
+torch.testing.assert_close(weights("a/full"), weights("b/full", "a/full"), atol=0, rtol=0)
+refused("--resume-average resumes after step 10", "full", "--resume --max-steps 12")
+assert "after step 10, from the mean model of 2 ranks" in train("full", "--resume --resume-average --max-steps 12")
 
 # Hosts in another order have all files, but not their own
 refused("has no file of rank 0 on .* earlier order", "swapped", "--resume --max-steps 6", on=("b", "a"))
@@ -141,4 +196,6 @@ once(shutil.copytree, "shared/run", "b/taken")
 refused("taken already holds a run", "taken")
 once(shutil.rmtree, "a/taken")
 once(shutil.copytree, "a/run", "a/taken")
-refused("have no checkpoint in common", "taken", "--resume --resume-average --max-steps 8")
+refused("are of different runs", "taken", "--resume --resume-average --max-steps 8")
+once(shutil.rmtree, "a/taken")
+refused("with the run that .* has in taken: .*lr", "taken", "--resume auto --lr 0.5")

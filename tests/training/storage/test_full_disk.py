@@ -6,6 +6,7 @@ from contextlib import closing
 from types import SimpleNamespace
 
 import pytest
+import torch
 from support.checkpoints import OneLearner, save_steps, state
 
 from benchmarks.cv.mnist_task import MnistTask
@@ -15,6 +16,7 @@ from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.startup import disk
 from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.export import saved_model
 
 
 def no_space(*_):
@@ -33,7 +35,7 @@ def fail_in_step(step, monkeypatch):
     def write(path, content):
         write_state(path, content)
         assert len(list(path.parents[1].iterdir())) <= 2, "the surplus goes first"
-        if content["algorithm"]["step"] == step:
+        if content.get("algorithm", {}).get("step") == step:
             no_space()
 
     monkeypatch.setattr(checkpoint, "write_state", write)
@@ -48,11 +50,17 @@ def test_training_continues_after_a_failed_save(trainer, tmp_path, monkeypatch, 
     assert "step 3 is not saved" in said and "checkpoint after step 2 (saved in" in said
 
 
-def test_a_failed_last_save_is_an_error_and_leaves_nothing(trainer, tmp_path, monkeypatch):
+def test_a_failed_last_save_is_an_error_after_the_model_is_saved(trainer, tmp_path, monkeypatch):
     fail_in_step(4, monkeypatch)
     with pytest.raises(CheckpointError, match="No space left"):
         trainer.train()
-    assert [path.name for path in tmp_path.glob("checkpoints/*")] == ["step-00000003"]
+    assert sorted(path.name for path in tmp_path.glob("checkpoints/*")) == ["step-00000003", "step-00000004"]
+    saved = saved_model.load([tmp_path])
+    assert saved.step == 4
+    torch.testing.assert_close(saved.weights, trainer.model.state_dict())
+    said = []
+    assert checkpoint.newest(tmp_path / "checkpoints", said.append).step == 3
+    assert "it has only the mean weights" in said[0]
 
 
 def test_the_last_good_checkpoint_outlives_a_newer_damaged_one(tmp_path, monkeypatch):

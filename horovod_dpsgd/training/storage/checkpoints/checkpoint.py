@@ -11,40 +11,39 @@ A sharded run has a small such file for each rank. Its weights and moments are i
 
 from __future__ import annotations
 
-import json
 import pickle
 import random
 import re
 import shutil
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
 
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import retention
-from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
-from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync, write_whole
+from horovod_dpsgd.system.checkpoint_files import damage, peek, write_state
+from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.storage import frozen_base, upgrade
 from horovod_dpsgd.training.storage.checkpoints import learner_tensors, search, state_means
+from horovod_dpsgd.training.storage.checkpoints.failures import Failures
 from horovod_dpsgd.training.storage.checkpoints.manifest import MANIFEST as MANIFEST
+from horovod_dpsgd.training.storage.checkpoints.manifest import MEAN as MEAN
+from horovod_dpsgd.training.storage.checkpoints.manifest import NO_LINEAGE, Lineage
 from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest as Manifest
 from horovod_dpsgd.training.storage.checkpoints.manifest import file_name as file_name
 from horovod_dpsgd.training.storage.checkpoints.manifest import folder_of as folder_of
 from horovod_dpsgd.training.storage.checkpoints.manifest import folders as folders
 from horovod_dpsgd.training.storage.checkpoints.manifest import step_of as step_of
 
-MEAN = "mean.pt"  # in the first host's last checkpoint, if that lacks the files of other hosts
-
-Result = TypeVar("Result")
 ShardWriter = Callable[[Path], list[Path]]
 
 
@@ -60,11 +59,13 @@ def save(
     write_shards: ShardWriter | None = None,
     last_good: Path | None = None,
     disks: Disks | None = None,
+    lineage: Lineage = NO_LINEAGE,
 ) -> Path:
     """Write all learners' `state` as the checkpoint of `step`. Collective.
 
-    Waits however slow the file system is. If any rank cannot write, all raise CheckpointError, and nothing of this
-    checkpoint stays. To make room, those that it replaces are deleted first, except for the last good one.
+    Waits however slow the file system is. If any rank cannot write, all raise CheckpointError. Nothing of this
+    checkpoint stays on that rank's disk, but other disks keep their parts. To make room, the checkpoints that it
+    replaces are deleted first, except for the last good one and the newest.
 
     Args:
         keep: How many checkpoints to keep (see `retention`).
@@ -74,77 +75,95 @@ def save(
         write_shards: Writes a sharded model into the checkpoint's folder, and returns this rank's files. Collective.
         last_good: The checkpoint that the run has last saved or loaded. Newer ones may be damaged.
         disks: Which ranks see the same `folder`. By default all do.
+        lineage: The run and the branch that it belongs to.
     """
     learners = learners.without_timeout()
     disks = disks or Disks.shared(learners)
     final = folder_of(folder, step)
-    unfinished = folder / f".{final.name}.partial"
+    unfinished = _unfinished(final)
     own_file = unfinished / file_name(learners.rank)
+    failures = Failures(disks)
 
-    def delete_surplus(spared: Path | None = None) -> None:
-        # Later ones do not count: they were damaged when this run was resumed.
-        older = {path: _is_temporary(path) for path in folders(folder) if step_of(path) < step}
-        for path in retention.surplus(older, keep, is_temporary):
-            if path != spared:
+    def older() -> list[Path]:
+        return [path for path in folders(folder) if step_of(path) < step]  # later ones were skipped by the resume
+
+    def delete_surplus(*spared: Path | None) -> None:
+        for path in retention.surplus({path: _is_temporary(path) for path in older()}, keep, is_temporary):
+            if path not in spared:
                 _delete(path)
 
     def begin() -> None:
-        if disks.is_keeper:
-            remove_unfinished(folder)
-            if last_good and last_good.exists():
-                delete_surplus(spared=last_good)
-            unfinished.mkdir(parents=True, exist_ok=True)
+        remove_unfinished(folder)
+        if last_good and last_good.exists():
+            delete_surplus(last_good, *older()[:1])
+        unfinished.mkdir(parents=True, exist_ok=True)
 
     def write_others() -> dict[str, tuple[int, str]]:
         files = [own_file, *(write_shards(unfinished) if write_shards else ())]
         return {str(path.relative_to(unfinished)): (path.stat().st_size, sha256(path)) for path in files}
 
-    def write_manifest(written: list[dict[str, tuple[int, str]]]) -> None:
-        if disks.is_keeper:
-            about = {"format": FORMAT, "step": step, "learners": learners.size, "temporary": is_temporary}
-            layout = {"data": data or {}, "members": members, "sharded": write_shards is not None}
-            files = {name: entry for of_rank in written for name, entry in of_rank.items()}
-            keys = {**about, **layout, "disks": _described(disks), "files": files}
-            write_whole(unfinished / MANIFEST, json.dumps(keys, indent=1) + "\n")
-
-    def finish() -> None:
-        if disks.is_keeper:
-            _put_in_place(unfinished, final)
-
-    try:
-        on_all_or_none(begin, learners)
-        on_all_or_none(partial(write_state, own_file, state | {"random": _random_state()}), learners)
-        written = learners.gather(on_all_or_none(write_others, learners))
-        on_all_or_none(partial(write_manifest, written), learners)
-        on_all_or_none(finish, learners)
-        # Only now, because a resume needs a step that every disk has
-        on_all_or_none(delete_surplus if disks.is_keeper else lambda: None, learners)
-    except CheckpointError:
+    failures.attempt_by_keepers(begin)
+    failures.attempt(partial(write_state, own_file, state | {"random": _random_state()}))
+    written = learners.gather(failures.attempt(write_others))
+    layout = members, write_shards is not None, _described(disks)
+    manifest = Manifest(unfinished, step, learners.size, {}, data or {}, is_temporary, *layout, lineage=lineage)
+    _write_manifests(manifest, written, failures)
+    failures.attempt_by_keepers(partial(_put_in_place, unfinished, final))
+    # Only now, because an exact resume needs a step that every disk has
+    failures.attempt_by_keepers(partial(delete_surplus, last_good if failures.ranks else None))
+    if failures.ranks:
         if disks.is_keeper:
             shutil.rmtree(unfinished, ignore_errors=True)  # on a disk that has become read-only, the next save does it
         learners.barrier("the end of a checkpoint")  # or another rank could end the job before that
-        raise
+        raise failures.error()
     return final
+
+
+def _write_manifests(manifest: Manifest, written: list[dict[str, tuple[int, str]]], failures: Failures) -> None:
+    """Write the manifest on each disk that has not failed, and again if one fails in that. Collective."""
+    unsaved = None
+    while unsaved != failures.ranks:
+        unsaved = failures.ranks
+        saved = [of_rank for rank, of_rank in enumerate(written) if rank not in unsaved]
+        files = {name: entry for of_rank in saved for name, entry in of_rank.items()}
+        failures.attempt_by_keepers(replace(manifest, files=files, unsaved=tuple(unsaved)).write)
+
+
+def save_mean(last: Manifest, make_mean: Callable[[], dict[str, Any]]) -> None:
+    """Add the mean weights to this disk's last checkpoint if it lacks a rank. Raises CheckpointError or OSError.
+
+    Args:
+        last: Its folder, and the manifest that this gets if the disk lacks the checkpoint.
+        make_mean: Returns the "model", and the fingerprints of what is "left_out" of it.
+    """
+    try:
+        ranks = Manifest.read(last.folder).ranks_here()
+    except ValueError:
+        _save_only_mean(last, make_mean())
+        return
+    if len(ranks) < last.learners:
+        write_state(last.folder / MEAN, make_mean())
+
+
+def _save_only_mean(last: Manifest, mean: dict[str, Any]) -> None:
+    unfinished = _unfinished(last.folder)
+    try:
+        unfinished.mkdir(parents=True, exist_ok=True)
+        write_state(unfinished / MEAN, mean)
+        replace(last, folder=unfinished, files={}, unsaved=tuple(range(last.learners))).write()
+        _put_in_place(unfinished, last.folder)
+    finally:
+        shutil.rmtree(unfinished, ignore_errors=True)
+
+
+def _unfinished(checkpoint: Path) -> Path:
+    return checkpoint.with_name(f".{checkpoint.name}.partial")
 
 
 def _described(disks: Disks) -> list[tuple[str, list[int]]] | None:
     if disks.is_shared:
         return None
     return [(disks.learners.hosts[keeper], disks.ranks_of(keeper)) for keeper in disks.keepers]
-
-
-def on_all_or_none(write: Callable[[], Result], learners: Learners) -> Result:
-    """Return `write()`. If the disk fails on any rank, raise CheckpointError on all. Collective."""
-    problem = ""
-    try:
-        result = write()
-    except CheckpointError as error:
-        problem = str(error)
-    except OSError as error:
-        problem = f"cannot write a checkpoint: {error}"
-    for each in filter(None, learners.gather(problem)):
-        raise CheckpointError(each)
-    return result
 
 
 def remove_unfinished(folder: Path) -> None:
@@ -194,7 +213,7 @@ def newest(
     for candidate in candidates:
         try:
             manifest = Manifest.read(candidate)
-            problem = (manifest.of_model() if only_model else manifest).damage()
+            problem = manifest.damage_of_model() if only_model else manifest.damage()
         except ValueError as error:
             problem = str(error)
         if not problem:
@@ -252,7 +271,7 @@ def _ranks_to_read(readable: list[list[int]], reader: int) -> list[int]:
 def mean_model(manifest: Manifest, *others: Manifest) -> dict[str, torch.Tensor]:
     """Return the mean model of the checkpoint `manifest` as a state dict. Integer entries are the first rank's.
 
-    If the hosts have shared no folder, `others` are the same checkpoint in their folders. The first host's last
+    If the hosts have shared no folder, `others` are the same checkpoint in their folders. A run's last
     checkpoint needs none. If files are missing, it warns and returns the mean of the rest.
     """
     if manifest.is_sharded:
@@ -278,6 +297,13 @@ def ranks_in_mean(*parts: Manifest) -> int:
     return parts[0].learners if _with_stored_mean(parts) else len(_part_of_each_rank(parts))
 
 
+def left_out(manifest: Manifest) -> dict[str, int]:
+    """Return the fingerprints of LoRA's base, which the checkpoint lacks."""
+    ranks = manifest.ranks_here()
+    state = read(manifest, ranks[0], with_base=False)["algorithm"] if ranks else _stored_mean(manifest)
+    return dict(state.get("left_out", {}))
+
+
 def _part_of_each_rank(parts: Sequence[Manifest]) -> dict[int, Manifest]:
     return {rank: part for part in parts for rank in part.ranks_here()}
 
@@ -287,12 +313,16 @@ def _with_stored_mean(parts: Sequence[Manifest]) -> Manifest | None:
     return next((part for part in parts if (part.folder / MEAN).exists()), None)
 
 
-def _read_mean(manifest: Manifest) -> dict[str, torch.Tensor]:
+def _stored_mean(manifest: Manifest) -> dict[str, Any]:
     path = manifest.folder / MEAN
     problem = damage(path)
     if problem:
         raise DataError(f"{path} is damaged ({problem}): remove it, and copy the other hosts' files into that folder")
-    state = peek(path)
+    return dict(peek(path))
+
+
+def _read_mean(manifest: Manifest) -> dict[str, torch.Tensor]:
+    state = _stored_mean(manifest)
     base = frozen_base.saved(manifest.folder.parent.parent) if "left_out" in state else {}
     return dict(state["model"] | base)
 

@@ -4,19 +4,42 @@ from __future__ import annotations
 
 import json
 import re
+import secrets
 from collections.abc import Collection
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.system.files import is_half_moved, sha256
+from horovod_dpsgd.formats import FORMAT
+from horovod_dpsgd.system.files import is_half_moved, sha256, write_whole
 from horovod_dpsgd.training.storage import upgrade
 
 MANIFEST = "manifest.json"
+MEAN = "mean.pt"  # in the last checkpoint of each disk that lacks the files of some ranks
 NAME = re.compile(r"step-\d{8,}")
 SHARD_FILE = re.compile(r"shards/\w+/(\.metadata|\w+\.distcp)")
+
+
+class Lineage(NamedTuple):
+    """Random names that tell whether checkpoints on different disks belong together.
+
+    Attributes:
+        run: All checkpoints of a run have it.
+        branch: It changes when the run resumes from a mean, and so computes something else than it would have.
+    """
+
+    run: str = ""
+    branch: str = ""
+
+    @classmethod
+    def new(cls, run: str = "") -> Lineage:
+        """Return a new branch of this run, or else of a new one."""
+        return cls(run or secrets.token_hex(8), secrets.token_hex(8))
+
+
+NO_LINEAGE = Lineage()
 
 
 @dataclass(frozen=True)
@@ -30,10 +53,11 @@ class Manifest:
         members: The ranks of each learner, or None if that was not recorded.
         is_sharded: Whether the ranks of a learner have sharded its model.
         disks: The host and the ranks of each folder that got a part of the files. None if one folder got all.
+        unsaved: The ranks whose disks have failed when it was saved. `files` lacks theirs.
         readable: For each rank of the job that has found it, the saved ranks whose files it can read. None: all.
     """
 
-    folder: Path
+    folder: Path = field(compare=False)
     step: int
     learners: int
     files: dict[str, tuple[int, str]]
@@ -43,6 +67,8 @@ class Manifest:
     is_sharded: bool = False
     disks: list[tuple[str, list[int]]] | None = None
     readable: list[list[int]] | None = None
+    lineage: Lineage = NO_LINEAGE
+    unsaved: tuple[int, ...] = ()
 
     @classmethod
     def read(cls, folder: Path) -> Manifest:
@@ -56,12 +82,25 @@ class Manifest:
             disks = keys["disks"] and [(str(host), list(ranks)) for host, ranks in keys["disks"]]
             layout = keys["members"], keys["sharded"], disks
             manifest = cls(folder, step, learners, files, data, keys["temporary"], *layout)
+            manifest = replace(manifest, lineage=Lineage(**keys["lineage"]), unsaved=tuple(keys["unsaved"]))
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
         own_files = {name for name in files if not SHARD_FILE.fullmatch(name)}
-        if own_files != {file_name(rank) for rank in range(manifest.learners)}:
+        if own_files != {file_name(rank) for rank in range(manifest.learners) if rank not in manifest.unsaved}:
             raise ValueError(f"{MANIFEST} does not name the files of {manifest.learners} ranks")
         return manifest
+
+    def write(self) -> None:
+        """Write the manifest into its folder. Raises OSError."""
+        about = {"format": FORMAT, "step": self.step, "learners": self.learners, "temporary": self.is_temporary}
+        layout = {"data": self.data, "members": self.members, "sharded": self.is_sharded, "disks": self.disks}
+        keys = {**about, "lineage": self.lineage._asdict(), **layout, "unsaved": self.unsaved, "files": self.files}
+        write_whole(self.folder / MANIFEST, json.dumps(keys, indent=1) + "\n")
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the job that has found it can read the file of every rank."""
+        return len(self.ranks_in_job()) == self.learners
 
     def fits(self, members: list[list[int]]) -> bool:
         """Return whether each rank of a job can resume from its own state. `members` are the ranks of each learner."""
@@ -82,8 +121,8 @@ class Manifest:
     def ranks_here(self) -> list[int]:
         """Return the ranks whose files belong into this folder: those of every disk of which it has any."""
         if not self.disks:
-            return list(range(self.learners))
-        names = {path.name for path in self.folder.glob("*")}
+            return [rank for rank in range(self.learners) if rank not in self.unsaved]
+        names = {path.name for path in self.folder.glob("*")} & self.files.keys()
         present = [ranks for _, ranks in self.disks if names & set(map(file_name, ranks))]
         return sorted(chain.from_iterable(present))
 
@@ -108,6 +147,13 @@ class Manifest:
         names = [name for name in self.files if name == file_name(0) or name.startswith("shards/model/")]
         return replace(self, files={name: self.files[name] for name in names})
 
+    def damage_of_model(self) -> str | None:
+        """Like `damage`, for what `mean_model` reads. That checks a stored mean itself."""
+        return None if self._has_only_mean() else self.of_model().damage()
+
+    def _has_only_mean(self) -> bool:
+        return not self.ranks_here() and (self.folder / MEAN).exists()
+
     def damage(self, share: int = 0, shares: int = 1) -> str | None:
         """Return what is wrong with this folder's files, or None. Checks every `shares`-th from `share` on.
 
@@ -115,7 +161,7 @@ class Manifest:
         """
         names = list(map(file_name, self.ranks_here())) if self.disks else sorted(self.files)
         if not names:
-            return "it has no rank's file"
+            return "it has only the mean weights" if self._has_only_mean() else "it has no rank's file"
         for name in names[share::shares]:
             path = self.folder / name
             size, digest = self.files[name]

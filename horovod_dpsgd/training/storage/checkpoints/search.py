@@ -1,18 +1,20 @@
-"""Find the checkpoint from which a fixed group resumes, whether or not its hosts share a folder.
+"""Find the checkpoint from which a fixed group resumes: the newest that any of its disks holds.
 
-That is the newest step of which the job's disks together have all files. The first disk with any checkpoint decides
-which run is meant.
+If files of it are missing, the job goes back to the one before only if it would compute the same again, as after a kill
+in the middle of a save. Anything else needs the user's consent.
 """
 
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.job.disks import Disks, source_among
-from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, file_name, folders
+from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.job.disks import Disks
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, folder_of, folders, step_of
 
 Say = Callable[[str], None]
 
@@ -30,55 +32,107 @@ class _Part(NamedTuple):
     problem: str | None
 
 
+def for_job(folder: Path, disks: Disks, say: Say, may_average: bool, members: list[list[int]]) -> Manifest | None:
+    """Like `find`, but without `may_average` it raises RecipeError unless each rank has its own state there.
+
+    Args:
+        members: The ranks of each learner of the job.
+    """
+    manifest = find(folder, disks, say, may_average)
+    if not manifest:
+        return None
+    problem = "" if may_average else _misfit(manifest, disks.learners, members)
+    if problem:
+        advice = "--resume-average starts them from the mean"
+        raise RecipeError(f"{_who_has_what(folder, disks)}{manifest.folder} {problem} {advice}")
+    return manifest
+
+
+def _misfit(manifest: Manifest, ranks: Learners, members: list[list[int]]) -> str:
+    if manifest.learners != ranks.size:
+        return f"was saved by {manifest.learners} ranks, but this job has {ranks.size}:"
+    if manifest.is_sharded and not manifest.fits(members):
+        return f"was sharded over the ranks {manifest.members}, but this job groups its ranks differently:"
+    for rank in manifest.ranks_without_own_file():
+        return (
+            f"has no file of rank {rank} on {ranks.hosts[rank]}. To resume exactly, list the hosts in their "
+            "earlier order, or copy the file there. Otherwise"
+        )
+    return ""
+
+
 def find(folder: Path, disks: Disks, say: Say, may_average: bool = False) -> Manifest | None:
     """Return the checkpoint to resume from, or None if no disk has any. Collective. Raises DataError.
 
     Args:
         folder: The run's `checkpoints`.
         say: On rank 0 it gets a line for each checkpoint that is skipped or incomplete.
-        may_average: Whether the job may do without the files of a host, if no step is complete.
+        may_average: Whether the job may do without the files of some ranks.
     """
-    held = disks.by_keepers(partial(folders, folder))
-    source = source_among(held)
-    if source is None:
+    say = say if disks.learners.rank == 0 else lambda _line: None
+    held = disks.by_keepers(partial(_steps, folder))
+    steps = sorted(set(chain.from_iterable(held.values())), reverse=True)
+    if not steps:
         return None
-    _check_same_run(folder, disks, source)
+    _check_same_run(folder, disks)
 
-    incomplete: Manifest | None = None
-    for candidate in held[source]:
-        manifest = _examine(candidate, disks, source, say)
-        if not manifest:
-            continue
-        if incomplete and manifest.disks != incomplete.disks:  # from before these hosts have joined the run
-            break
-        if len(manifest.ranks_in_job()) == manifest.learners:
-            if incomplete and disks.learners.rank == 0:
-                say(f"checkpoint {incomplete.folder} is skipped: {_what_is_missing(incomplete)}")
-            return manifest
-        incomplete = incomplete or manifest
-    if not incomplete:
-        raise DataError(f"none of the {len(held[source])} checkpoints in {folder} is intact")
-    return _despite_missing_files(incomplete, disks, say, may_average)
+    usable = filter(None, (_examine(folder, step, held, disks, say) for step in steps))
+    newest = next(usable, None)
+    if not newest:
+        raise DataError(f"none of the {len(steps)} checkpoints in {folder} is intact")
+    if newest.is_complete:
+        return newest
+
+    missing = f"no host of this job has the files of {newest.hosts_beside(newest.ranks_in_job())}"
+    rest = f"the mean of the other {len(newest.ranks_in_job())} of its {newest.learners} ranks"
+    if may_average:
+        say(f"warning: {newest.folder} is incomplete: {missing}. The run resumes from {rest}")
+        return newest
+    # Saves that have failed on a disk may have gone on for days
+    before = None if newest.unsaved else next(usable, None)
+    if before and before.is_complete and (before.lineage, before.disks) == (newest.lineage, newest.disks):
+        say(f"checkpoint {newest.folder} is skipped: {missing}")
+        return before
+    advice = "" if newest.unsaved else "To resume exactly, copy the run folder of each host to its replacement. "
+    raise DataError(
+        f"{_who_has_what(folder, disks)}{newest.folder} is incomplete: {missing}. {advice}"
+        f"--resume-average resumes after step {newest.step} from {rest}"
+    )
 
 
-def _check_same_run(folder: Path, disks: Disks, source: int) -> None:
-    """Raise DataError if a disk has only other checkpoints than the source, which the job would replace."""
+def _who_has_what(folder: Path, disks: Disks) -> str:
+    """Return a sentence with the newest step of each disk, to begin a message. It is empty for one disk. Collective."""
+    if disks.is_shared:
+        return ""
+    hosts = disks.learners.hosts
+    held = disks.by_keepers(partial(_steps, folder))
+    newest = {keeper: f"step {steps[0]}" if steps else "no checkpoint" for keeper, steps in held.items()}
+    return ", ".join(f"{hosts[keeper]} has {what}" for keeper, what in newest.items()) + ". "
+
+
+def _steps(folder: Path) -> list[int]:
+    return list(map(step_of, folders(folder)))
+
+
+def _check_same_run(folder: Path, disks: Disks) -> None:
+    """Raise DataError if two disks have the checkpoints of different runs, of which the job would replace one."""
     if disks.is_shared:
         return
-    known = disks.by_keepers(partial(_identities, folder))
+    known = {keeper: runs for keeper, runs in disks.by_keepers(partial(_runs, folder)).items() if runs}
     hosts = disks.learners.hosts
-    for keeper, identities in known.items():
-        if identities and known[source] and identities.isdisjoint(known[source]):
+    first = min(known, default=0)
+    for keeper, runs in known.items():
+        if runs.isdisjoint(known[first]):
             raise DataError(
-                f"{hosts[source]} and {hosts[keeper]} have no checkpoint in common in {folder}, so one of them is out "
-                f"of date or has another run. Move {folder.parent} away on that host, and add --resume-average"
+                f"{_who_has_what(folder, disks)}The checkpoints of {hosts[first]} and {hosts[keeper]} are of different "
+                f"runs. Move {folder.parent} away on the host whose run you do not want, and add --resume-average"
             )
 
 
-def _identities(folder: Path) -> set[str]:
-    """Return for each checkpoint a checksum that all of its parts have. Damaged ones are reported later."""
-    manifests = (_read(path) for path in folders(folder))
-    return {manifest.files[file_name(0)][1] for manifest in manifests if isinstance(manifest, Manifest)}
+def _runs(folder: Path) -> set[str]:
+    """Return the runs that have saved this disk's checkpoints. Damaged ones are reported later."""
+    manifests = map(_read, folders(folder))
+    return {manifest.lineage.run for manifest in manifests if isinstance(manifest, Manifest)}
 
 
 def _read(folder: Path) -> Manifest | str:
@@ -89,35 +143,35 @@ def _read(folder: Path) -> Manifest | str:
         return str(error)
 
 
-def _examine(candidate: Path, disks: Disks, source: int, say: Say) -> Manifest | None:
-    """Return the source's manifest, with the files that each rank can read. None if no rank can read any."""
-    learners = disks.learners
-    parts = _parts(candidate, disks)
+def _examine(folder: Path, step: int, held: dict[int, list[int]], disks: Disks, say: Say) -> Manifest | None:
+    """Return the manifest of a step, with the files that each rank can read. None if no rank can read any."""
+    candidate = folder_of(folder, step)
+    parts = _parts(candidate, disks, is_here=step in held[disks.own_ranks[0]])
     for keeper, part in parts.items():
-        if part.problem and learners.rank == 0:
-            place = "" if disks.is_shared else f" on {learners.hosts[keeper]}"
+        if part.problem:
+            place = "" if disks.is_shared else f" on {disks.learners.hosts[keeper]}"
             say(f"checkpoint {candidate} is damaged{place} and skipped: {part.problem}")
-    manifest = parts[source].manifest
-    if not manifest:
-        return None
-    # A job that was killed while it saved may have left another checkpoint of this step on some disks
+    # Hosts that have trained without each other may have different checkpoints of this step
+    versions = [_as_found(part.manifest, parts, disks) for part in parts.values() if part.manifest and part.ranks]
+    best = max(versions, key=lambda version: (version.is_complete, len(version.ranks_in_job())), default=None)
+    return best and replace(best, folder=candidate)
+
+
+def _as_found(manifest: Manifest, parts: dict[int, _Part], disks: Disks) -> Manifest:
     same = {keeper: part.ranks for keeper, part in parts.items() if part.manifest == manifest}
     readable = [same.get(keeper, []) for keeper in disks.keeper_of]
-    if not any(readable):
-        return None
     if all(len(ranks) == manifest.learners for ranks in readable):
         return manifest
     return replace(manifest, readable=readable)
 
 
-def _parts(candidate: Path, disks: Disks) -> dict[int, _Part]:
+def _parts(candidate: Path, disks: Disks, is_here: bool) -> dict[int, _Part]:
     """Return what each disk has of a checkpoint, by its keeper. A disk's ranks divide the checking among them."""
     learners = disks.learners
     own_ranks = disks.own_ranks
-    is_on_disk = disks.by_keepers(lambda: candidate in folders(candidate.parent))
 
     def check() -> _Part:
-        if not is_on_disk[own_ranks[0]]:
+        if not is_here:
             return _Part(None, [], None)
         manifest = _read(candidate)
         if isinstance(manifest, str):
@@ -131,20 +185,3 @@ def _parts(candidate: Path, disks: Disks) -> dict[int, _Part]:
         problem = next(filter(None, (of_ranks[rank].problem for rank in disks.ranks_of(keeper))), None)
         parts[keeper] = of_ranks[keeper]._replace(ranks=[], problem=problem) if problem else of_ranks[keeper]
     return parts
-
-
-def _despite_missing_files(manifest: Manifest, disks: Disks, say: Say, may_average: bool) -> Manifest:
-    problem = f"{manifest.folder} is incomplete: {_what_is_missing(manifest)}"
-    rest = f"the mean of the other {len(manifest.ranks_in_job())} of its {manifest.learners} ranks"
-    if not may_average:
-        raise DataError(
-            f"{problem}. To resume exactly, use the same hosts, or copy the run folder of each to its replacement. "
-            f"--resume-average resumes after step {manifest.step} from {rest}"
-        )
-    if disks.learners.rank == 0:
-        say(f"warning: {problem}. The run resumes from {rest}")
-    return manifest
-
-
-def _what_is_missing(manifest: Manifest) -> str:
-    return f"no host of this job has the files that {manifest.hosts_beside(manifest.ranks_in_job())} saved"

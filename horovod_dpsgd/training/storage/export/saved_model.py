@@ -63,13 +63,12 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
             return SavedModel(*saved.mean_model(), saved.step, saved.run, origin)
     parts = _parts(places, step)
     manifest = parts[0]
-    left_out = checkpoint.read(manifest, manifest.ranks_here()[0], with_base=False)["algorithm"].get("left_out", {})
     ranks = checkpoint.ranks_in_mean(*parts)
     whose = "the model" if manifest.learners == 1 else f"the mean model of {ranks} ranks"
     if ranks < manifest.learners:
         whose = f"the mean model of {ranks} of the {manifest.learners} ranks"
     origin = f"{whose} after step {manifest.step}"
-    return SavedModel(checkpoint.mean_model(*parts), left_out, manifest.step, run, origin)
+    return SavedModel(checkpoint.mean_model(*parts), checkpoint.left_out(manifest), manifest.step, run, origin)
 
 
 def _parts(places: list[Path], step: int | None) -> list[Manifest]:
@@ -82,9 +81,10 @@ def _parts(places: list[Path], step: int | None) -> list[Manifest]:
     if step is None:
         step = min(_manifest(folder, None).step for folder in folders)
     parts = [_manifest(folder, step) for folder in folders]
-    for part in parts:
-        if part.files != parts[0].files:
-            raise UserError(f"{parts[0].folder} and {part.folder} are not parts of one checkpoint")
+    with_files = [part for part in parts if part.files]  # a full disk may have only the mean
+    for part in with_files:
+        if part.files != with_files[0].files:
+            raise UserError(f"{with_files[0].folder} and {part.folder} are not parts of one checkpoint")
     return parts
 
 
@@ -141,7 +141,8 @@ def _is_elastic(run: Path) -> bool:
 
 def _has_manifest(folder: Path) -> bool:
     """Return whether the folder is one checkpoint of a training command in a fixed group."""
-    return (folder / checkpoint.MANIFEST).exists() and any(folder.glob("learner-[0-9][0-9][0-9].pt"))
+    has_weights = any(folder.glob("learner-[0-9][0-9][0-9].pt")) or (folder / checkpoint.MEAN).exists()
+    return has_weights and (folder / checkpoint.MANIFEST).exists()
 
 
 def _manifest(folder: Path, step: int | None) -> Manifest:
@@ -158,7 +159,7 @@ def _manifest(folder: Path, step: int | None) -> Manifest:
         return newest
     try:
         manifest = Manifest.read(folder if is_one or step is None else checkpoint.folder_of(folder, step))
-        problem = manifest.of_model().damage() if step in (None, manifest.step) else f"it is not of step {step}"
+        problem = manifest.damage_of_model() if step in (None, manifest.step) else f"it is not of step {step}"
     except ValueError as error:
         raise UserError(str(error)) from error
     if problem:
