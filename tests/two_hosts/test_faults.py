@@ -6,6 +6,7 @@ import sys
 
 import pytest
 from conftest import HUNG, REPOSITORY, mpi_library
+from PIL import Image
 
 from benchmarks.measurements.two_hosts.netns import run_on_host1, sshd, why_not
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
@@ -53,3 +54,13 @@ def test_when_a_host_is_lost_the_job_goes_on_without_it(loaded_python, tmp_path)
     assert "host2 does not respond" in done.stderr
     ended = json.loads((run / "result.json").read_text())
     assert (ended["learners"], ended["steps"], ended["hosts"]) == (1, 40, ["host1"])
+
+
+@pytest.mark.slow
+def test_hosts_with_a_disk_each_go_on_from_the_newest_step(loaded_python, tmp_path):
+    Image.new("L", (28, 28)).save(tmp_path / "digit.png")
+    train = [str(REPOSITORY / "benchmarks/cv/train.py"), "--algo", "dpsgd", "--synthetic", "--batch-size", "32"]
+    train += ["--checkpoint-every", "50", "--max-steps", "2000", "--output", "runs/sites", "--resume", "auto"]
+    words = [sys.executable, str(REPOSITORY / "tests/two_hosts/rented_machines.py"), "digit.png", loaded_python, *train]
+    done = run_on_host1(words, timeout=3 * HUNG, env={"PYTHONPATH": str(REPOSITORY)}, cwd=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr

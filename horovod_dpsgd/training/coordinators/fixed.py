@@ -61,6 +61,7 @@ class FixedCoordinator(Coordinator):
         self._last_good = resume_from.folder if resume_from else None
         self._checkpoint_step = resume_from.step if resume_from else None  # of the last save, even if that has failed
         self._final_error: CheckpointError | None = None  # it ends the job when each disk has got what it can take
+        self._lacks_model = False  # whether this rank's disk has failed to save the final mean
         self._lineage = resume_from.lineage if resume_from else learners.broadcast(Lineage.new())
         if resume_from is not None:
             self._resume(resume_from)
@@ -215,8 +216,8 @@ class FixedCoordinator(Coordinator):
             lineage=self._lineage,
         )
 
-    def _write_on_each_disk(self, what: str, write: Callable[[], object]) -> bool:
-        """Call `write` once for each disk, and return whether all have succeeded. Collective.
+    def _write_on_each_disk(self, what: str, write: Callable[[], object]) -> list[int]:
+        """Call `write` once for each disk, and return the ranks of those that have failed. Collective.
 
         A failure is a warning. At the end of the run, one of the first disk, where the user looks, fails the job.
         """
@@ -226,7 +227,7 @@ class FixedCoordinator(Coordinator):
             self._final_error = self._final_error or failures.error()
         if failures.ranks:
             self.state.log.say(f"warning: {what} is not saved: {failures.error()}")
-        return not failures.ranks
+        return failures.ranks
 
     def _leave_out_common(self, saved: dict[str, Any]) -> dict[str, Any]:
         """Return this rank's state without the tensors that the first rank of this learner writes."""
@@ -245,7 +246,10 @@ class FixedCoordinator(Coordinator):
 
     def keep_final_mean(self) -> None:
         state = self.state
-        if self._checkpoint_step != state.step or self.recipe.shard_model:
+        if self._checkpoint_step != state.step:
+            return
+        if self.recipe.shard_model:
+            self._lacks_model = self._final_error is not None
             return
 
         def make_mean() -> dict[str, Any]:
@@ -255,7 +259,8 @@ class FixedCoordinator(Coordinator):
 
         folder = checkpoint.folder_of(state.folder / "checkpoints", state.step)
         last = Manifest(folder, state.step, self.learners.size, {}, self.task.known_by(), lineage=self._lineage)
-        self._write_on_each_disk("the final model", partial(checkpoint.save_mean, last, make_mean))
+        failed = self._write_on_each_disk("the final model", partial(checkpoint.save_mean, last, make_mean))
+        self._lacks_model = self.learners.rank in failed
 
     def _algorithm_state(self) -> dict[str, Any]:
         """Return the algorithm's state for this rank's file of a checkpoint, without LoRA's frozen base."""
@@ -266,7 +271,7 @@ class FixedCoordinator(Coordinator):
         base = frozen_base.leave_out(saved, names)
         if base and self._must_write_base:
             write = partial(write_state, state.folder / frozen_base.FILE, base)
-            self._must_write_base = not self._write_on_each_disk("the frozen base", write)
+            self._must_write_base = bool(self._write_on_each_disk("the frozen base", write))
         return saved
 
     def _shard_writer(self) -> checkpoint.ShardWriter | None:
@@ -306,7 +311,11 @@ class FixedCoordinator(Coordinator):
         self.algorithm.load_state_dict(saved)
 
     def write_result(self, result: dict[str, Any]) -> None:
-        self._write_on_each_disk("the result", partial(self.state.log.end, RESULT, result))
+        def write() -> None:
+            if not self._lacks_model:  # other programs take a result for the sign that the model is there
+                self.state.log.end(RESULT, result)
+
+        self._write_on_each_disk("the result", write)
         if self._final_error:
             raise self._final_error
 

@@ -63,6 +63,13 @@ def test_a_failed_last_save_is_an_error_after_the_model_is_saved(trainer, tmp_pa
     assert "it has only the mean weights" in said[0]
 
 
+def test_a_run_whose_model_is_not_saved_has_no_result(trainer, tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "write_state", no_space)
+    with pytest.raises(CheckpointError, match="No space left"):
+        trainer.train()
+    assert not any(tmp_path.glob("checkpoints/*")) and not (tmp_path / "result.json").exists()
+
+
 def test_the_last_good_checkpoint_outlives_a_newer_damaged_one(tmp_path, monkeypatch):
     save_steps(tmp_path, 1, 2)
     (tmp_path / "step-00000002/learner-000.pt").unlink()

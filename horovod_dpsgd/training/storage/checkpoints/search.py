@@ -50,7 +50,8 @@ def for_job(folder: Path, disks: Disks, say: Say, may_average: bool, members: li
 
 def _misfit(manifest: Manifest, ranks: Learners, members: list[list[int]]) -> str:
     if manifest.learners != ranks.size:
-        return f"was saved by {manifest.learners} ranks, but this job has {ranks.size}:"
+        savers = "one rank" if manifest.learners == 1 else f"{manifest.learners} ranks"
+        return f"was saved by {savers}, but this job has {ranks.size}:"
     if manifest.is_sharded and not manifest.fits(members):
         return f"was sharded over the ranks {manifest.members}, but this job groups its ranks differently:"
     for rank in manifest.ranks_without_own_file():
