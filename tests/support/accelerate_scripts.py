@@ -390,7 +390,7 @@ def check_all_learners_resume_from_the_main_process(options, folder):
     resumed.accelerator.free_memory()
 
 
-def check_a_search_for_the_learning_rate_comes_first(options):
+def check_a_search_for_the_learning_rate_comes_first(options, folder):
     accelerator = start(options)
     model = accelerator.prepare(nn.Linear(4, 4))
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
@@ -403,6 +403,11 @@ def check_a_search_for_the_learning_rate_comes_first(options):
         model.load_state_dict(initial)
     with mock.patch.object(unprepared, "_warn_once"):
         optimizer.step()
+        best = accelerator.get_state_dict(model)
+        accelerator.save_state(folder)
+    assert torch.equal(flat(best.values()), flat(model.parameters()))
+    accelerator.wait_for_everyone()
+    accelerator.load_state(folder)
     accelerator.prepare(optimizer)
     assert distinct(accelerator.get_state_dict(model).values()) == 1
     accelerator.free_memory()
@@ -513,15 +518,13 @@ def check_gradients_that_nobody_averages_are_reported(options):
                 optimizer.step()
             accelerator.backward(model(batch(1)).sum())
         assert ("prepare(optimizer)" in str(warn.call_args)) == (way != "ignored")
-        if way in ("plain", "inside"):
-            with pytest.raises(RuntimeError, match="is not saved"):
-                accelerator.get_state_dict(model)
-        else:
+        with mock.patch.object(unprepared, "_warn_once") as warn:
             accelerator.get_state_dict(model)
+        assert warn.called == (way in ("plain", "inside"))
         accelerator.free_memory()
 
 
-def check_a_model_without_a_prepared_optimizer_is_not_saved(options, folder):
+def check_a_model_without_a_prepared_optimizer_is_saved_with_a_warning(options, folder):
     """It must be the last check, so that the end of the job repeats its warning."""
     accelerator = start(options)
     model, other = accelerator.prepare(nn.Linear(4, 4), nn.Linear(4, 4))
@@ -530,10 +533,12 @@ def check_a_model_without_a_prepared_optimizer_is_not_saved(options, folder):
     saves = [
         partial(accelerator.save_state, folder),
         partial(accelerator.save_model, model, folder),
-        partial(accelerator.save, {"model": model.state_dict()}, folder),
+        partial(accelerator.save, {"model": model.state_dict()}, io.BytesIO()),
     ]
     for save in saves:
-        with pytest.raises(RuntimeError, match=r"is not saved.*prepare\(optimizer\)"):
+        with mock.patch.object(unprepared, "_warn_once") as warn:
             save()
-    assert not folder.exists()
-    accelerator.save(other.state_dict(), io.BytesIO())
+        assert "one rank's own" in str(warn.call_args)
+    with mock.patch.object(unprepared, "_warn_once") as warn:
+        accelerator.save(other.state_dict(), io.BytesIO())
+    assert not warn.called

@@ -264,7 +264,7 @@ class DecentralizedAccelerator(Accelerator):
     # Saving
 
     def save(self, obj: Any, *args: Any, **kwargs: Any) -> None:
-        """As in `Accelerator`. Like the calls below, it refuses a model that only an unprepared optimizer trains."""
+        """As in `Accelerator`. Like the calls below, it warns if only an unprepared optimizer trains the model."""
         unprepared.check_save(obj)
         super().save(obj, *args, **kwargs)
 

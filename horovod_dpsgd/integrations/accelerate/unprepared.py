@@ -1,9 +1,10 @@
 """Notice a script that trains a prepared model without a prepared optimizer, since learners would never exchange it.
 
 The step of a plain optimizer gets only a warning, because it may search for the learning rate, or train a head that
-each rank keeps. But until the script has a prepared optimizer, the weights that it has changed are not saved, and the
-end of the job repeats the warning. A script that does not train (`Use`), as in an adaptation to test data, may save
-them. So may one that changes them by hand, which may be the loading of a checkpoint.
+each rank keeps. Until the script has a prepared optimizer, a save of the changed weights repeats the warning, and so
+does the end of the job. That save is not refused: a search keeps its best weights by the same calls, and nothing tells
+yet whether `prepare` will follow. There is no repetition for a script that does not train (`Use`), as in an adaptation
+to test data, or for changes by hand, which may be the loading of a checkpoint.
 """
 
 import functools
@@ -79,11 +80,11 @@ def forget(model: nn.Module) -> None:
 
 def note_prepared(participant: Participant) -> None:
     """Call it when an optimizer has been prepared."""
-    _allow_saves()
+    _drop_repetitions()
     participant.observers.append(_Closing(participant.algorithm.model))
 
 
-def _allow_saves() -> None:
+def _drop_repetitions() -> None:
     _alone.clear()
     _to_repeat.clear()
 
@@ -100,7 +101,7 @@ def _participants() -> list[Participant]:
 def _check_step(optimizer: torch.optim.Optimizer, *_arguments: Any) -> None:
     participants = _participants()
     if any(each.is_stepping for each in participants):
-        _allow_saves()
+        _drop_repetitions()
         return
     if all(watched.use.is_stepped and watched.averages(module) for module, watched in _watched.items()):
         return
@@ -143,12 +144,12 @@ def _repeat_warnings() -> None:
 
 
 def check_save(thing: object) -> None:
-    """Raise RuntimeError if it has weights that this rank has trained alone, unless a search has restored them."""
+    """Warn if it has weights that this rank has trained alone, unless a search has restored them."""
     for module, (message, before) in _alone.items():
         saved = {t.data_ptr() for t in _tensors_in(thing)}
         is_saved = any(p.data_ptr() in saved for p in _tensors_in(module))
         if is_saved and _fingerprints(module) != before:
-            raise RuntimeError(f"the model is not saved, because each rank has trained its own: {message}")
+            _warn_once("the saved weights are one rank's own, and no mean: %s", message, subject=message)
 
 
 def check_backward() -> None:
