@@ -204,6 +204,21 @@ def test_pruned_masked_and_dead_weights_stay_as_they_are(make):
     assert learner.weight[scales == 1e-20].abs().max() < 1e-11
 
 
+def test_weights_that_a_patched_step_prunes_stay_zero() -> None:
+    """As sparsity libraries do. The pruned weights still have a momentum."""
+    is_pruned = noise(7, OUTPUTS, INPUTS) > 0
+    learner = Learner()
+    step = learner.optimizer.step
+
+    def pruning_step() -> None:
+        step()
+        learner.weight.data[is_pruned] = 0
+
+    learner.optimizer.step = pruning_step
+    learner.train(range(25), oscillating)
+    assert not learner.weight[is_pruned].any()
+
+
 @pytest.mark.parametrize("mask", [-1e9, -torch.inf])
 def test_an_attention_mask_among_the_weights_disturbs_no_other(mask):
     is_trained = torch.ones(OUTPUTS, INPUTS).tril().bool()

@@ -80,19 +80,26 @@ class Matrix(NamedTuple):
             torch.mm(factors, piece.to(out.dtype), out=result)
 
     def add_product(self, tensor: Tensor, outputs: Tensor, inputs: Tensor, where: Tensor) -> None:
-        """Add `outputs.T @ inputs` to A, except at the places at which the tensor `where` is zero."""
+        """Add `outputs.T @ inputs` to A, except at the places at which A or the tensor `where` is zero."""
         if not tensor.numel():
             return
         left = (inputs if self.is_transposed else outputs)[:, self.rows]
         right = (outputs if self.is_transposed else inputs)[:, self.columns]
-        mask_dtype = left.dtype if tensor.is_cpu else torch.bool  # a CPU converts other dtypes slowly
         pieces = math.ceil(tensor.numel() / self.piece_size)
         targets = tensor.permute(self.axes).chunk(pieces)
         conditions = where.permute(self.axes).chunk(pieces)
         factors = left.T.split(targets[0].numel() // right.shape[1])
         for target, condition, factor in zip(targets, conditions, factors, strict=True):
-            mask = torch.ne(condition, 0, out=torch.empty_like(condition, dtype=mask_dtype))
+            mask = _both_nonzero(condition, target, left.dtype)
             target.addcmul_(torch.mm(factor, right).view(target.shape), mask)
+
+
+def _both_nonzero(one: Tensor, other: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return a mask, by one kernel on a GPU. A CPU is slow with booleans, so there it has this dtype."""
+    if not one.is_cpu:
+        return torch.logical_and(one, other)
+    product = torch.mul(one, other, out=torch.empty_like(one, dtype=dtype))
+    return product.ne_(0)
 
 
 def is_dense(value: object) -> bool:

@@ -14,7 +14,8 @@ early in a warm-up, they lose at the full rate. Each learner has its own V and s
 
 U V is the change of W V during the optimizer's step, so the rule needs neither a copy of the weights nor the
 optimizer's formula. It leaves alone a weight whose momentum is zero, or whose gradient is if the optimizer has no
-`exp_avg`. So pruned and masked weights stay as they are. Weights of 16 bits round a part of the correction away.
+`exp_avg`, and a weight that the step has set to zero. So pruned and masked weights stay as they are. Weights of 16 bits
+round a part of the correction away.
 """
 
 from collections import defaultdict
