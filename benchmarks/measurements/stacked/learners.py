@@ -18,6 +18,7 @@ from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.algorithms.traffic import urgency
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.pytorch.precision import full_precision
 from horovod_dpsgd.topology import Hierarchical, Topology, shares_of
 
 CLIP_EPSILON = 1e-6  # torch.nn.utils.clip_grad_norm_'s
@@ -79,15 +80,13 @@ class SimulatedLearners:
             if self._outer:
                 self._outer.step()
 
+    @full_precision()  # TF32 would round the weights
     def _multiply(self, matrix: Tensor) -> None:
         state = self._optimizer.state[self._stack[0]].values() if self._settings.mix_moments else []
-        precision = torch.get_float32_matmul_precision()
-        torch.set_float32_matmul_precision("highest")  # TF32 would round the weights
         for rows in (self._weights, *(moments for moments in state if moments.dim())):
             rows.copy_(matrix @ rows)
         if self._rescaled and self._settings.mix_moments:
             self._rescaled.mix_moments(matrix)
-        torch.set_float32_matmul_precision(precision)
 
 
 def mix_a_share(weights: Tensor, topology: Topology, step: int) -> None:
