@@ -54,6 +54,7 @@ from horovod_dpsgd.job.placement import Placement
 from horovod_dpsgd.mixing import Compression
 from horovod_dpsgd.topology import AUTO, Doubling, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
+from horovod_dpsgd.training.storage.upgrade import UNMEASURED
 
 UNSET: dict[str, Any] = {"compression": "none", "ranks_per_learner": None}  # "auto" may replace these values
 RECORD = ("auto_topology", "auto_keys", "auto_choice", "auto_hosts")
@@ -222,11 +223,11 @@ def reopen_on_other_hosts(recipe: Recipe, hosts: Placement, keeps_learners: bool
         return
     if recipe.auto_hosts == _describe(hosts) or (recipe.auto_hosts is None and keeps_learners):
         return
-    # Older runs have taken the quarters of `hierarchical` without measuring, and must go on as they began
-    has_measured = "compression" in recipe.auto_keys and recipe.compression != auto_topology.COMPRESSION
+    has_measured = "compression" in recipe.auto_keys and UNMEASURED not in recipe.auto_choice
     if not has_measured and _sizes(recipe.auto_hosts or []) == _sizes(_describe(hosts)):
         return
     recipe.auto_hosts = []
+    recipe.auto_choice = {key: value for key, value in recipe.auto_choice.items() if key != UNMEASURED}
     if _chosen_ranks(recipe) and not keeps_learners and hosts.nodes > 1:
         _store(recipe, ranks_per_learner=math.gcd(*Counter(hosts.node_of).values()))
 

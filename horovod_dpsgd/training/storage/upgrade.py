@@ -28,6 +28,8 @@ ALWAYS_STORED = {"jitter", "stall_timeout", "diagnostics_hessian"}  # a run stor
 FORMAT_BY_NEW_KEY = {"data_version": 9, "init_from": 11}
 # Built-in recipes have gained these keys. A run that began without them also resumes without
 GAINED_KEYS = {"rescale_updates", "freeze_batch_norm"}
+# In an old run's `auto_choice`: its compression does not count as measured. Unlike `legacy`, it ends with that choice
+UNMEASURED = "unmeasured"
 
 # Patterns in the loading code of format 10, and their replacements
 CORRECTIONS = {
@@ -70,6 +72,7 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         19: partial(_recipe_to_19, origin),
         20: _recipe_to_20,
         22: _recipe_to_22,
+        24: _recipe_to_24,
     }
     return _apply(steps, keys, origin)
 
@@ -136,6 +139,14 @@ def _recipe_to_22(keys: Keys) -> Keys:
     if keys.get("data_version") == 3:  # format 21's name for these two values
         return keys | {"data_version": 2, "chat_version": 2}
     return {"chat_version": 1} | keys
+
+
+def _recipe_to_24(keys: Keys) -> Keys:
+    """Up to format 20, "auto" took quarters without measuring. Format 22 treated all quarters as those of such runs."""
+    choice = keys.get("auto_choice")
+    if isinstance(choice, dict) and "compression" in choice and keys.get("compression") == 4:
+        return keys | {"auto_choice": choice | {UNMEASURED: True}}
+    return keys
 
 
 def _recipe_in_result(run: Path) -> Keys:

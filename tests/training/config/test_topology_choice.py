@@ -165,6 +165,23 @@ def test_a_run_that_has_never_measured_goes_on_as_it_began_on_hosts_with_other_n
         assert run_on("abcd", tmp_path, "", 64, keeps_learners=False) == PAIRS
 
 
+def test_measured_quarters_are_measured_again_on_hosts_with_other_names(tmp_path):
+    assert run_on("aabb", tmp_path, f"--recipe fine-tune-resnet {SGD}", 4) == QUARTERS
+    assert run_on("ccdd", tmp_path, "", 64) == ("hierarchical", 64, None)
+
+
+@pytest.mark.parametrize("is_new_run", [False, True])
+def test_quarters_of_format_22_stay_until_a_run_chooses_again(tmp_path, is_new_run):
+    run_on("aabb", tmp_path, f"--recipe fine-tune-resnet {SGD}", 4)
+    config = tmp_path / "config.yaml"
+    config.write_text(yaml.dump(yaml.safe_load(config.read_text()) | {"format": 22}))
+    assert run_on("ccdd", tmp_path, "", 64) == run_on("eeff", tmp_path, "", 64) == QUARTERS
+    run = tmp_path / "new" if is_new_run else tmp_path
+    run.mkdir(exist_ok=True)
+    assert run_on("aaabbb", run, f"--recipe {config}", 4) == QUARTERS
+    assert run_on("cccddd", run, "", 64) == ("hierarchical", 64, None)
+
+
 def test_single_ranks_keep_a_none_that_the_file_of_a_resume_names(tmp_path):
     built_in = REPOSITORY / "benchmarks/cv/recipes/fine-tune-resnet.yaml"
     (tmp_path / "own.yaml").write_text(built_in.read_text() + "compression: none\n")
