@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from horovod_dpsgd.job.groups import openmpi
+from horovod_dpsgd.job.versions import MISSING, disagreement
 
 MESSAGE_BYTES = 4 * 2**20  # the size of the message that shows whether messages progress
 # Titles of findings
@@ -109,15 +110,12 @@ def judge_gpus(everyone: Sequence[Facts]) -> Finding:
 
 
 def judge_versions(everyone: Sequence[Facts]) -> Finding:
-    differing = {}
-    for name in sorted({name for f in everyone for name in f.versions}):
-        hosts = {f.versions.get(name, "none"): f.host for f in everyone}
-        if len(hosts) > 1:
-            differing[name] = f"{name} is " + ", ".join(f"{version} on {host}" for version, host in hosts.items())
-    if differing:
-        level = "FAIL" if differing.keys() & {"MPI", "horovod_dpsgd"} else "warn"
-        return Finding(level, "versions", "not the same everywhere: " + "; ".join(differing.values()))
-    return Finding("ok", "versions", ", ".join(f"{name} {version}" for name, version in everyone[0].versions.items()))
+    problem = disagreement([f.host for f in everyone], [f.versions for f in everyone])
+    if problem:
+        return Finding("FAIL", "versions", f"the training programs refuse these hosts: {problem}")
+    shown = {name: version for name, version in everyone[0].versions.items() if version != MISSING}
+    shown.pop("mpi_library", None)  # it has a finding of its own
+    return Finding("ok", "versions", ", ".join(f"{name} {version}" for name, version in shown.items()))
 
 
 def judge_library(library: str, nodes: int, multiple: bool, osc: str | None, rdma: bool) -> Finding:

@@ -3,7 +3,6 @@
 import importlib.util
 import math
 import os
-import platform
 import re
 import threading
 import time
@@ -11,7 +10,6 @@ from collections.abc import Callable
 
 import torch
 
-from horovod_dpsgd import __version__
 from horovod_dpsgd.doctor import findings
 from horovod_dpsgd.doctor.findings import MESSAGE_BYTES, WORLD_WINDOW, Facts, Finding
 from horovod_dpsgd.gossip.async_pairs.counter import SharedCounter
@@ -20,6 +18,7 @@ from horovod_dpsgd.gossip.transports.shared_memory import MAPS, free_space, lack
 from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.shutdown import abort
+from horovod_dpsgd.job.versions import versions
 from horovod_dpsgd.pytorch.devices import gpu_name
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal import installed
@@ -30,16 +29,12 @@ TAKEN = 10  # numbers that each learner takes from the counter
 
 
 def collect(learners: Learners) -> Facts:
-    versions = {"horovod_dpsgd": __version__, "python": platform.python_version()}
-    versions |= {name: found for name in ("torch", "mpi4py", "numpy", "horovod") if (found := installed.version(name))}
-    if learners.group.uses_mpi:
-        versions["MPI"] = " ".join(findings.parse_library(learners.group.name))
     host = learners.hosts[learners.rank]
     node = learners.node_of[learners.rank]
     cores = frozenset(os.sched_getaffinity(0))
     quota = min(cgroups.cpu_quotas().values(), default=math.inf)
     gpus = frozenset(map(gpu_name, range(torch.cuda.device_count())))
-    return Facts(host, node, cores, os.cpu_count() or 1, gpus, versions, quota)
+    return Facts(host, node, cores, os.cpu_count() or 1, gpus, versions(), quota)
 
 
 def attempt(

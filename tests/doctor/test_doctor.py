@@ -153,10 +153,10 @@ def test_a_gpu_has_one_name_on_its_host(
 def test_versions_are_compared_between_hosts() -> None:
     assert findings.judge_versions([on("a", {0}), on("b", {0})]).level == "ok"
     torch = findings.judge_versions([on("a", {0}), on("b", {0}, torch="2.8.0")])
-    assert (torch.level, torch.detail) == ("warn", "not the same everywhere: torch is 2.9.1 on a, 2.8.0 on b")
+    assert torch.level == "FAIL" and "torch is 2.9.1 on a, 2.8.0 on b" in torch.detail
     assert findings.judge_versions([on("a", {0}), on("b", {0}, MPI="Open MPI 5.0.11")]).level == "FAIL"
     horovod = findings.judge_versions([on("a", {0}), on("b", {0}, horovod="0.28.1")])
-    assert "horovod is none on a, 0.28.1 on b" in horovod.detail
+    assert "horovod is not installed on a, 0.28.1 on b" in horovod.detail
 
 
 @pytest.mark.parametrize(

@@ -100,14 +100,14 @@ def _load_training() -> None:
     import benchmarks.nlp.tasks  # noqa: F401
     import horovod_dpsgd.training.startup.cli  # noqa: F401
     from benchmarks.cv import mnist_task
+    from horovod_dpsgd.job import versions
     from horovod_dpsgd.terminal import installed
     from horovod_dpsgd.training import Recipe
     from horovod_dpsgd.training.startup import consistency
-    from horovod_dpsgd.training.storage import run_log
 
     get_checkpoint_conversion_mapping("llama")  # the first call compiles the patterns of all models
     consistency.library_digest()  # which is cached
-    for package in run_log.PACKAGES:
+    for package in versions.PACKAGES:
         installed.version(package)  # and so is this
     mnist_task.EVALUATION_BATCH = 1000  # or each rank would page in 40 MB for it
     # Caches the synthetic digits

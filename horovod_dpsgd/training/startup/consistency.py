@@ -10,8 +10,8 @@ from pathlib import Path
 import horovod_dpsgd
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.versions import disagreement, versions
 from horovod_dpsgd.training.config.recipe import Recipe
-from horovod_dpsgd.training.storage.run_log import versions
 
 LIBRARY = Path(horovod_dpsgd.__file__).parent
 PROGRAMS = LIBRARY / "programs"  # where an installed package has benchmarks/
@@ -22,7 +22,10 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
 
     Modules of the script are compared if both ranks have loaded them: the one that prepares data may load more.
     """
-    facts = versions() | {"recipe": hashlib.sha256(recipe.text().encode()).hexdigest()[:12]}
+    problem = disagreement(learners.hosts, learners.gather(versions()))
+    if problem:
+        raise MachineError(problem)
+    facts = {"recipe": hashlib.sha256(recipe.text().encode()).hexdigest()[:12]}
     modules = code_digests()
     everyone = learners.gather((facts, modules))
     first, first_modules = everyone[0]
@@ -33,7 +36,7 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
             differences = "; ".join(f"{name} {value}, there {its.get(name)}" for name, value in different.items())
             raise MachineError(
                 f"rank {rank} on {learners.hosts[rank]} differs from rank 0 on {learners.hosts[0]}, "
-                f"which has {differences}: use the same code, recipe and packages on all hosts"
+                f"which has {differences}: use the same code and recipe on all hosts"
             )
 
 

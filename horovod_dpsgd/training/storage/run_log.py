@@ -7,7 +7,6 @@ Only rank 0 writes. The other learners have a `SilentRunLog`, so that the traini
 
 import json
 import math
-import platform
 import subprocess
 import sys
 import time
@@ -18,10 +17,8 @@ from typing import Any
 
 import numpy as np
 
-from horovod_dpsgd import __version__
-from horovod_dpsgd.job.connecting import connect_any
 from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
-from horovod_dpsgd.terminal import installed, progress
+from horovod_dpsgd.terminal import progress
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup.task_checks import warn_once
 
@@ -30,9 +27,6 @@ METRICS = "metrics.jsonl"
 # At most one of them
 RESULT = "result.json"
 INTERRUPTED = "interrupted.json"
-
-# A result records their versions
-PACKAGES = ("torch", "torchvision", "numpy", "mpi4py", "horovod", "transformers", "tokenizers")
 
 
 class SilentRunLog:
@@ -158,13 +152,6 @@ def _despite_full_disk() -> Iterator[None]:
 def describe_speed(samples_per_second: float, tokens_per_sample: int | None) -> str:
     rate = samples_per_second * (tokens_per_sample or 1)
     return f"{rate:.{int(rate < 10)}f} {'tokens' if tokens_per_sample else 'samples'}/s"
-
-
-def versions() -> dict[str, str]:
-    """Return the versions of all that a result may depend on."""
-    found = {name: installed.version(name) or "not installed" for name in PACKAGES}
-    library = connect_any().group.name
-    return {"horovod_dpsgd": __version__, "python": platform.python_version(), **found, "mpi_library": library}
 
 
 def git_revision() -> str | None:

@@ -5,6 +5,7 @@ import re
 import shutil
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 from conftest import HUNG, REPOSITORY, environment, mpi_library, slow
@@ -45,21 +46,20 @@ def test_packages_installed_in_other_folders_are_not_own_modules(tmp_path, monke
     assert {"packages", "packages_of_mine"} <= consistency.own_modules().keys()
 
 
-def test_other_versions_are_named(monkeypatch):
-    class TwoLearners:
-        hosts = ("host1", "host2")
-
-        def gather(self, mine):
-            facts, modules = mine
-            return [mine, (facts | {"torch": "2.8.0", "mpi_library": None}, modules)]
-
-    monkeypatch.setattr(
-        consistency, "versions", lambda: {"torch": "2.9.1", "numpy": "2.2", "mpi_library": "Open MPI 5.0.11"}
-    )
-    with pytest.raises(MachineError) as error:
-        consistency.check_consistency(TwoLearners(), Recipe(task="t", model="m", lr=1, batch_size=1, max_steps=1))
-    words = "rank 1 on host2 differs from rank 0 on host1, which has torch 2.9.1, there 2.8.0; mpi_lib"
-    assert words in str(error.value)
+@pytest.mark.parametrize(
+    ("other", "words"),
+    [
+        ({"torch": "2.9.1"}, "torch is 2.10.0 on host1, 2.9.1 on host2: .*`make env TORCH_VERSION=2.9.1`"),
+        ({"torch": "2.16.0+cu130"}, "`make env TORCH_VERSION=2.10.0`"),
+        ({"torch": "2.10.0+cu126"}, "the same TORCH_INDEX"),
+        ({"numpy": "2.3"}, "numpy is 2.2 on host1, 2.3 on host2: install the same versions on all hosts$"),
+    ],
+)
+def test_other_versions_are_named_with_their_remedy(monkeypatch, other, words):
+    learners = SimpleNamespace(hosts=("host1", "host2"), gather=lambda mine: [mine, mine | other])
+    monkeypatch.setattr(consistency, "versions", lambda: {"torch": "2.10.0", "numpy": "2.2"})
+    with pytest.raises(MachineError, match=words):
+        consistency.check_consistency(learners, Recipe(task="t", model="m", lr=1, batch_size=1, max_steps=1))
 
 
 @pytest.mark.mpi
