@@ -36,7 +36,7 @@ from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score
-from horovod_dpsgd.training.recorded_task import ChecksummedTask
+from horovod_dpsgd.training.recorded_task import TokenizingTask
 from horovod_dpsgd.training.shardable_task import ModelSize, ShardableTask
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples, digest
 from horovod_dpsgd.training.storage.export import trained_tokens
@@ -90,7 +90,7 @@ class DataOptions(Options):
         return named
 
 
-class LanguageTask(ShardableTask, ChecksummedTask):
+class LanguageTask(ShardableTask, TokenizingTask):
     """Predict every token of a block but the first from those before it. A batch is (tokens [B, block_size],).
 
     Samples are non-overlapping blocks of `block_size` tokens. Tokens left over at the end of the text are not used.
@@ -118,6 +118,7 @@ class LanguageTask(ShardableTask, ChecksummedTask):
     token_counts: np.ndarray | None = None  # in the training text
     balancing_weight = 0.0  # the factor of the experts' balancing loss; `make_model` sets it
     _token_checksums: tuple[str, ...] = ()  # of each text that was read
+    _trained_digest: str | None = None  # of a tokenizer that was trained on the text
 
     def __init__(self, recipe: Recipe, may_fetch: bool = True, scored: Tokens | None = None) -> None:
         self.recipe = recipe
@@ -232,6 +233,7 @@ class LanguageTask(ShardableTask, ChecksummedTask):
 
         train = self._tokenize(texts.train, "train", self.tokenizing, may_fetch)
         self.tokenizer_file = train.tokenizer_file
+        self._trained_digest = None if existing else train.tokenizer[:12]
         self.token_counts = train.counts
         self.largest_token = _largest_token(train)
         heldout = None
@@ -313,6 +315,9 @@ class LanguageTask(ShardableTask, ChecksummedTask):
 
     def checksum_of_contents(self) -> str:
         return " ".join(self._token_checksums)
+
+    def digest_of_trained_tokenizer(self) -> str | None:
+        return self._trained_digest
 
     def known_by(self) -> dict[str, float]:
         fingerprint = super().known_by()

@@ -19,6 +19,14 @@ class ChecksummedTask(Task):
         """
 
 
+class TokenizingTask(ChecksummedTask):
+    """A task that may train a tokenizer on its text. One corrected typo can then change the numbers of many tokens."""
+
+    @abstractmethod
+    def digest_of_trained_tokenizer(self) -> str | None:
+        """Return a digest that is compared between hosts, or None if the task has trained no tokenizer."""
+
+
 class RecordedTask(Task):
     """A task whose samples can be compared one by one: between hosts, and with those that its run began with.
 

@@ -27,7 +27,7 @@ from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_among_l
 from horovod_dpsgd.training.measured import mean, median
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.same_heldout import Sketches
-from horovod_dpsgd.training.startup import consistency, same_data
+from horovod_dpsgd.training.startup import consistency, same_base, same_data
 from horovod_dpsgd.training.storage import frozen_base, run_folder, upgrade
 from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog
@@ -83,6 +83,7 @@ class ElasticCoordinator(Coordinator):
         self.algorithm = self.optimizer.algorithm
         self._run = cast(ElasticRun, self.optimizer._run)
         self._run.require_equal(consistency.code_digests())
+        self._run.require_equal(same_base.digests(recipe, task))
         self._run.require_equal({"record of the data": same_data.checksum_of(task)})  # a host may have missed the job's
         self._save_every = recipe.checkpoint_every or state.total_steps
         self._metrics: list[dict[str, float]] = []

@@ -20,7 +20,7 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.recorded_task import RecordedTask
 from horovod_dpsgd.training.shardable_task import ShardableTask
-from horovod_dpsgd.training.startup import batch_norm, device, disk, kernels, same_data, seeded
+from horovod_dpsgd.training.startup import batch_norm, device, disk, kernels, same_base, same_data, seeded
 from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
@@ -224,5 +224,6 @@ def make_task(recipe: Recipe, make: TaskFactory, learners: Learners) -> Task:
     fetched = prepare(lambda: seeded.make_task(recipe, make, True) if learners.local_rank == 0 else None)
     task = prepare(lambda: seeded.make_task(recipe, make, False) if fetched is None else fetched)
     assert isinstance(task, Task)
+    same_base.check_ranks(recipe, task, learners.without_timeout())
     same_data.check_ranks(task, learners.without_timeout())
     return task

@@ -121,8 +121,8 @@ def _is_readable(part: Part) -> bool:
     return True
 
 
-def _folder_of(name: str) -> Path | None:
-    """Return a model's own folder, or that in the hub's cache, with the files that transformers has not needed."""
+def local_folder(name: str) -> Path | None:
+    """Return a model's own folder, or that in the hub's cache. The hub is not asked."""
     if os.path.exists(name):  # unlike that of Path, it raises no PermissionError
         return Path(name).resolve() if os.path.isdir(name) else None
     try:
@@ -131,8 +131,17 @@ def _folder_of(name: str) -> Path | None:
         cached = [huggingface_hub.try_to_load_from_cache(name, file) for file in ("config.json", "tokenizer.json")]
     except (ImportError, ValueError, OSError):  # then it is no model of the hub, or the cache is closed
         return None
-    snapshot = next((Path(file).parent.resolve() for file in cached if isinstance(file, str)), None)
-    if snapshot and not huggingface_hub.constants.HF_HUB_OFFLINE:
+    return next((Path(file).parent.resolve() for file in cached if isinstance(file, str)), None)
+
+
+def _folder_of(name: str) -> Path | None:
+    """Return the `local_folder`, after fetching the files that transformers has not needed."""
+    snapshot = local_folder(name)
+    if snapshot is None or os.path.exists(name):
+        return snapshot
+    import huggingface_hub
+
+    if not huggingface_hub.constants.HF_HUB_OFFLINE:
         patterns = [*PATTERNS["model"], *PATTERNS["tokenizer"]]
         try:
             huggingface_hub.utils.disable_progress_bars()
