@@ -14,7 +14,7 @@ import sys
 from typing import TYPE_CHECKING, cast
 
 from horovod_dpsgd import lazily, moved
-from horovod_dpsgd.system import processes, ucx
+from horovod_dpsgd.system import login, processes, ucx
 
 if TYPE_CHECKING:
     from horovod_dpsgd.job.learners import Learners
@@ -77,5 +77,6 @@ if processes.is_elastic() and processes.size_by_pytorch() == 1:  # now, before t
 
     use_in_memory_store_for_one_rank()
 if processes.is_launched():  # now, because the script may start MPI itself, as by hvd.init()
+    login.restore()
     ucx.configure_tcp()
 processes.call_import_hook()

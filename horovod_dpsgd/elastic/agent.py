@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from horovod_dpsgd.elastic.output import say, write
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic import options, records
-from horovod_dpsgd.system import launching
+from horovod_dpsgd.system import launching, login
 from horovod_dpsgd.terminal.command_line import give_up
 
 ATTACHED = "horovod-dpsgd: attached at byte "
@@ -161,6 +161,7 @@ def _start_detached(request: LaunchRequest, state: int, log: Path) -> None:
             os.dup2(file.fileno(), descriptor)
     # A host that shuts down sends SIGTERM to all processes, and the launcher must have time to save
     signal.signal(signal.SIGTERM, lambda _number, _frame: None)
+    request = _without_foreign_folders(request)
     _report_replaced_variables(request)
     environment = os.environ | request.variables | {records.FILE_VARIABLE: (path := records.create_file())}
     launcher = launching.start(command, [signal.SIGUSR1], env=environment, stdin=subprocess.DEVNULL)
@@ -171,6 +172,15 @@ def _start_detached(request: LaunchRequest, state: int, log: Path) -> None:
         delete_secrets(request.job)
     _write(state, status=status if status >= 0 else 128 - status)
     os._exit(0)
+
+
+def _without_foreign_folders(request: LaunchRequest) -> LaunchRequest:
+    """Drop the forwarded variables that name a folder which this host cannot use, except those of -x."""
+    unnamed = {name: value for name, value in request.variables.items() if name not in request.named}
+    variables = dict(request.variables)
+    for name in login.foreign(unnamed, os.environ):
+        say(login.unusable(name, variables.pop(name)))
+    return request._replace(variables=variables)
 
 
 def _report_replaced_variables(request: LaunchRequest) -> None:

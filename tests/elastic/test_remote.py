@@ -108,6 +108,13 @@ def test_a_host_names_its_own_variables_that_are_replaced_without_x(command, tmp
     assert "replace this host's own ONE. " in done.stdout and "private" not in done.stdout
 
 
+def test_a_host_takes_its_own_folder_for_one_that_it_cannot_use_unless_x_names_that(command, monkeypatch):
+    monkeypatch.setenv("HF_HOME", "/dev/null/hf")
+    monkeypatch.setenv("TORCH_HOME", "/dev/null/torch")
+    done = command("-H a -x TORCH_HOME", "0", status=0)
+    assert "cannot use HF_HOME=/dev/null/hf" in done.stdout and "TORCH_HOME" not in done.stdout
+
+
 def test_without_hosts_np_counts_the_processes_of_this_host(command, loaded_python):
     done = command(f"--num-proc 2 {loaded_python}", "0", status=0)
     assert [json.loads(line)[0] for line in printed(done)] == ["0", "1"]
