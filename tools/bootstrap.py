@@ -61,6 +61,7 @@ oob_tcp_keepalive_probes = 127
 """,
 }
 SSH_AGENT = ROOT / "tools" / "ssh-keep-alive"
+HOROVODRUN_CHECKS = ROOT / "tools" / "horovodrun_checks"
 DISK_GB = 12  # needed while torch is installed; 7.5 GB remain in use
 # Prefixes of the variables that configure Horovod's build. Their values are part of the wheel's name in the cache.
 GPU_VARIABLES = ("HOROVOD_GPU", "HOROVOD_NCCL", "HOROVOD_CUDA", "HOROVOD_ROCM")
@@ -96,6 +97,7 @@ def main() -> int:
         run_step("mpi", mpi_name(mpi), lambda: install_mpi(mpi))
         run_step("project", project_name(), lambda: pip("install", *editable, log="project"))
         set_up_horovod(mpi, args.horovod)  # the library also works without it
+        add_checks_to_horovodrun()
         if args.for_tests and mpi != "mpich":
             run_step("mpich", f"{MPI_WHEELS['mpich']} {MPI4PY}", install_mpich_beside)
         if args.for_tests:
@@ -277,6 +279,16 @@ def install_horovod(mpi: str, gpu_variables: dict[str, str]) -> None:
     pip("install", "--no-deps", "--force-reinstall", horovod_wheel(mpi, gpu_variables), log="horovod")
     # check that it loads, and compile once the modules that every learner imports
     run([PYTHON, "-c", "import horovod.torch, torch._dynamo"], "horovod")
+
+
+def add_checks_to_horovodrun() -> None:
+    """Let Horovod's command, which each of its installations writes anew, check the hosts first."""
+    (site,) = VENV.glob("lib/python3*/site-packages")
+    shutil.copytree(HOROVODRUN_CHECKS, site / HOROVODRUN_CHECKS.name, dirs_exist_ok=True)
+    command = VENV / "bin" / "horovodrun"
+    script = command.read_text()
+    if HOROVODRUN_CHECKS.name not in script:
+        command.write_text(script.replace("horovod.runner.launch", f"{HOROVODRUN_CHECKS.name}.command"))
 
 
 def horovod_wheel(mpi: str, gpu_variables: dict[str, str]) -> Path:

@@ -5,6 +5,7 @@ test_training.py tests the same with horovodrun. patches/README.md lists the cha
 
 import json
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -46,6 +47,33 @@ def test_horovodrun_starts_hosts_whose_cards_have_unlike_names_and_keeps_its_ssh
     done = run_on_host1(["sh", "-ec", UNLIKE_CARDS], timeout=HUNG)
     assert done.returncode == 0 and "host2\n" in done.stdout, done.stdout + done.stderr
     assert "ServerAliveInterval=10" in done.stdout
+
+
+def test_a_rank_leaves_a_home_folder_that_its_host_cannot_write_to(tmp_path):
+    code = "import horovod_dpsgd, os; print(os.uname().nodename, os.environ['HOME'], end=' ')"
+    forward = [] if is_mpich() else ["-x", "HOME", "-x", "PYTHONPATH"]
+    job = ["env", f"HOME={tmp_path}", f"PYTHONPATH={REPOSITORY}", "mpirun", "-np", "2", *mpirun_hosts(1), *forward]
+    script = f"""ssh host2 'mount -t tmpfs -o ro tmpfs {tmp_path}; echo $HOME'; exec "$@" """
+    done = run_on_host1(["sh", "-ec", script, "sh", *job, sys.executable, "-c", code], timeout=HUNG)
+    own_home, printed = done.stdout.split("\n", 1)
+    assert f"host1 {tmp_path} " in printed and f"host2 {own_home} " in printed, done.stdout + done.stderr
+
+
+FIREWALL = """
+horovodrun() { python -c 'import horovodrun_checks.command as c; c.run_commandline()' -np 2 -H host1:1,host2:1 "$@"; }
+USER=forwarded horovodrun sh -c 'echo "$(hostname) has the user $USER"'
+ssh host2 'ip rule add pref 1 ipproto tcp sport 22 table main; ip rule add pref 2 ipproto tcp dport 22 table main'
+ssh host2 'ip rule add pref 3 ipproto tcp blackhole'
+horovodrun true
+"""
+
+
+def test_horovodrun_leaves_a_host_its_user_and_says_what_to_open_if_only_ssh_gets_through():
+    pytest.importorskip("horovod")
+    done = run_on_host1(["sh", "-ec", FIREWALL], timeout=HUNG, env={"PYTHONPATH": str(REPOSITORY / "tools")})
+    assert is_mpich() or re.search("host2 has the user (?!forwarded)", done.stdout), done.stdout + done.stderr
+    assert done.returncode == 1 and "Traceback" not in done.stderr, done.stderr
+    assert "no other TCP port is open from host2 to host1" in done.stderr and "1024 to 65535" in done.stderr
 
 
 @pytest.mark.slow  # each learner loads PyTorch. test_training.py has a cheaper test of Horovod on both hosts
