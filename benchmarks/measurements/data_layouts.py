@@ -111,8 +111,8 @@ def starts(root: Path, cache: Path) -> dict[str, np.ndarray]:
 @exit_on_user_error()
 def main() -> None:
     # Not at the top, where the processes whose memory is measured would import them too
-    from horovod_dpsgd.job.versions import versions
     from horovod_dpsgd.report.table import markdown, median_and_range
+    from horovod_dpsgd.training.startup.versions import versions
     from horovod_dpsgd.training.storage.run_log import git_revision
 
     parser = RaisingParser(description=__doc__)

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from itertools import chain
 
 from horovod_dpsgd.job.groups import openmpi
-from horovod_dpsgd.job.versions import MISSING, disagreement
+from horovod_dpsgd.training.startup.versions import MISSING, disagreement
 
 MESSAGE_BYTES = 4 * 2**20  # the size of the message that shows whether messages progress
 # Titles of findings

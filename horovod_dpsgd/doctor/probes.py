@@ -18,10 +18,10 @@ from horovod_dpsgd.gossip.transports.shared_memory import MAPS, free_space, lack
 from horovod_dpsgd.gossip.transports.window import Window
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.job.versions import versions
 from horovod_dpsgd.pytorch.devices import gpu_name
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal import installed
+from horovod_dpsgd.training.startup.versions import versions
 
 HEAD_START = 0.2  # seconds after which the sender of a message has certainly begun to compute
 TIME_LIMIT = 60.0  # seconds for a check, without the time that it computes on purpose

@@ -10,12 +10,12 @@ from horovod_dpsgd.algorithms import Algorithm
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.averaging import estimate_consensus_distance
 from horovod_dpsgd.formats import FORMAT
-from horovod_dpsgd.job.versions import versions
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.measured import mean, median
 from horovod_dpsgd.training.run_state import RunState
+from horovod_dpsgd.training.startup.versions import versions
 from horovod_dpsgd.training.task import Task
 
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology

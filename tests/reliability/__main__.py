@@ -21,11 +21,11 @@ from pathlib import Path
 
 from benchmarks.measurements.harness.mpi import mpirun
 from benchmarks.paper.launch import REPOSITORY
-from horovod_dpsgd.job.versions import versions
 from horovod_dpsgd.report import table
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.terminal.command_line import OneLineParser
+from horovod_dpsgd.training.startup.versions import versions
 from horovod_dpsgd.training.storage.run_log import git_revision
 from reliability import faults
 

@@ -100,10 +100,9 @@ def _load_training() -> None:
     import benchmarks.nlp.tasks  # noqa: F401
     import horovod_dpsgd.training.startup.cli  # noqa: F401
     from benchmarks.cv import mnist_task
-    from horovod_dpsgd.job import versions
     from horovod_dpsgd.terminal import installed
     from horovod_dpsgd.training import Recipe
-    from horovod_dpsgd.training.startup import consistency
+    from horovod_dpsgd.training.startup import consistency, versions
 
     get_checkpoint_conversion_mapping("llama")  # the first call compiles the patterns of all models
     consistency.library_digest()  # which is cached

@@ -84,7 +84,7 @@ class Output:
 
 
 def _about(learners: Learners, emulated: bool) -> dict[str, Any]:
-    from horovod_dpsgd.job.versions import versions
+    from horovod_dpsgd.training.startup.versions import versions
     from horovod_dpsgd.training.storage.run_log import git_revision
 
     return {

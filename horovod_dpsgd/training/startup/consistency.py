@@ -10,8 +10,8 @@ from pathlib import Path
 import horovod_dpsgd
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.job.versions import disagreement, versions
 from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.startup.versions import disagreement, versions
 
 LIBRARY = Path(horovod_dpsgd.__file__).parent
 PROGRAMS = LIBRARY / "programs"  # where an installed package has benchmarks/

@@ -58,7 +58,7 @@ def digests(recipe: Recipe, task: Task) -> dict[str, str]:
 
     A file that is left out on some host is not compared.
     """
-    found = {}
+    found: dict[str, str] = {}
     model = _model_name(recipe)
     if model:
         found |= _digests_in(model, MODEL_FILES)
