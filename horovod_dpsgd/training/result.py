@@ -15,7 +15,7 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.measured import mean, median
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.storage.run_log import versions
+from horovod_dpsgd.training.startup.versions import versions
 from horovod_dpsgd.training.task import Task
 
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology

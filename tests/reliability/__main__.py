@@ -25,7 +25,8 @@ from horovod_dpsgd.report import table
 from horovod_dpsgd.system import machine
 from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.terminal.command_line import OneLineParser
-from horovod_dpsgd.training.storage.run_log import git_revision, versions
+from horovod_dpsgd.training.startup.versions import versions
+from horovod_dpsgd.training.storage.run_log import git_revision
 from reliability import faults
 
 SOAK = "tests/reliability/soak.py"
