@@ -518,27 +518,32 @@ def check_gradients_that_nobody_averages_are_reported(options):
                 optimizer.step()
             accelerator.backward(model(batch(1)).sum())
         assert ("prepare(optimizer)" in str(warn.call_args)) == (way != "ignored")
-        with mock.patch.object(unprepared, "_warn_once") as warn:
-            accelerator.get_state_dict(model)
-        assert warn.called == (way in ("plain", "inside"))
+        assert fails_the_job(partial(accelerator.get_state_dict, model)) == (way in ("plain", "inside"))
         accelerator.free_memory()
 
 
-def check_a_model_without_a_prepared_optimizer_is_saved_with_a_warning(options, folder):
+def fails_the_job(save):
+    """Return whether the job would fail if it ended after this call."""
+    with (
+        mock.patch.object(unprepared, "abort") as abort,
+        mock.patch.object(unprepared, "_saved_alone", set()),
+        mock.patch.object(unprepared, "_to_repeat", set()),
+    ):
+        save()
+        unprepared._repeat_warnings()
+    return "prepare(optimizer)" in str(abort.call_args)
+
+
+def check_a_model_without_a_prepared_optimizer_is_not_saved(options, folder):
     """It must be the last check, so that the end of the job repeats its warning."""
     accelerator = start(options)
     model, other = accelerator.prepare(nn.Linear(4, 4), nn.Linear(4, 4))
     model(batch(0)).sum().backward()
     torch.optim.Adagrad(model.parameters()).step()
-    saves = [
-        partial(accelerator.save_state, folder),
-        partial(accelerator.save_model, model, folder),
-        partial(accelerator.save, {"model": model.state_dict()}, io.BytesIO()),
-    ]
-    for save in saves:
-        with mock.patch.object(unprepared, "_warn_once") as warn:
-            save()
-        assert "one rank's own" in str(warn.call_args)
-    with mock.patch.object(unprepared, "_warn_once") as warn:
-        accelerator.save(other.state_dict(), io.BytesIO())
-    assert not warn.called
+    with pytest.raises(RuntimeError, match=r"is not saved.*prepare\(optimizer\)"):
+        accelerator.save_model(model, folder)
+    assert not folder.exists()
+    accelerator.wait_for_everyone()
+    assert fails_the_job(partial(accelerator.save_state, folder))
+    assert fails_the_job(partial(accelerator.save, {"model": model.state_dict()}, io.BytesIO()))
+    assert not fails_the_job(partial(accelerator.save, other.state_dict(), io.BytesIO()))

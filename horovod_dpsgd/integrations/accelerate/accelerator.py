@@ -264,7 +264,7 @@ class DecentralizedAccelerator(Accelerator):
     # Saving
 
     def save(self, obj: Any, *args: Any, **kwargs: Any) -> None:
-        """As in `Accelerator`. Like the calls below, it warns if only an unprepared optimizer trains the model."""
+        """As in `Accelerator`. The job fails at its end if only an unprepared optimizer has trained the model."""
         unprepared.check_save(obj)
         super().save(obj, *args, **kwargs)
 
@@ -276,7 +276,7 @@ class DecentralizedAccelerator(Accelerator):
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
         """Save the mean of the learners, if every rank calls it."""
-        unprepared.check_save([args, kwargs])
+        unprepared.check_save([args, kwargs], may_be_search=False)
         with self._saves.weights("save_model()"):
             super().save_model(*args, **kwargs)
 

@@ -1,10 +1,10 @@
 """Notice a script that trains a prepared model without a prepared optimizer, since learners would never exchange it.
 
 The step of a plain optimizer gets only a warning, because it may search for the learning rate, or train a head that
-each rank keeps. Until the script has a prepared optimizer, a save of the changed weights repeats the warning, and so
-does the end of the job. That save is not refused: a search keeps its best weights by the same calls, and nothing tells
-yet whether `prepare` will follow. There is no repetition for a script that does not train (`Use`), as in an adaptation
-to test data, or for changes by hand, which may be the loading of a checkpoint.
+each rank keeps. But until the script has a prepared optimizer, `save_model` refuses the changed weights, and the end of
+the job repeats the warning. A search may keep its best weights by accelerate's other saves, so these fail the job only
+at its end, if no `prepare` has followed. None of this holds for a script that does not train (`Use`), as in an
+adaptation to test data, or for changes by hand, which may be the loading of a checkpoint.
 """
 
 import functools
@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_leaves
 from horovod_dpsgd.algorithms.moving import fingerprint
 from horovod_dpsgd.integrations.accelerate.prepared_model import Use
 from horovod_dpsgd.integrations.accelerate.shared_models import has_lone_passes
+from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.pytorch import ddp, never_compiled
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
@@ -63,6 +64,7 @@ _watched = WeakKeyDictionary[nn.Module, _Watched]()
 # The models that each rank trains alone, with the warning and their `_fingerprints` before the first step
 _alone = WeakKeyDictionary[nn.Module, tuple[str, list[int]]]()
 _to_repeat: set[str] = set()  # the same warnings. The script may have dropped its models when it ends
+_saved_alone: set[str] = set()  # those of them whose weights were saved
 _warn_once = Once(log.warning)
 
 
@@ -87,6 +89,7 @@ def note_prepared(participant: Participant) -> None:
 def _drop_repetitions() -> None:
     _alone.clear()
     _to_repeat.clear()
+    _saved_alone.clear()
 
 
 @functools.cache
@@ -141,15 +144,23 @@ def _fingerprints(module: nn.Module) -> list[int]:
 def _repeat_warnings() -> None:
     while _to_repeat:
         log.warning("each rank has trained a model of its own: %s", _to_repeat.pop())
+    if _saved_alone:
+        abort(f"the saved weights are one rank's own, and no mean: {min(_saved_alone)}")
 
 
-def check_save(thing: object) -> None:
-    """Warn if it has weights that this rank has trained alone, unless a search has restored them."""
+def check_save(thing: object, may_be_search: bool = True) -> None:
+    """Notice weights that this rank has trained alone, unless a search has restored them.
+
+    Args:
+        may_be_search: If False, they raise RuntimeError.
+    """
     for module, (message, before) in _alone.items():
         saved = {t.data_ptr() for t in _tensors_in(thing)}
         is_saved = any(p.data_ptr() in saved for p in _tensors_in(module))
         if is_saved and _fingerprints(module) != before:
-            _warn_once("the saved weights are one rank's own, and no mean: %s", message, subject=message)
+            if not may_be_search:
+                raise RuntimeError(f"the model is not saved, because each rank has trained its own: {message}")
+            _saved_alone.add(message)
 
 
 def check_backward() -> None:

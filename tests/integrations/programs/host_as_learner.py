@@ -721,6 +721,6 @@ if (KIND, HOSTS) == ("trainer", 2):
     accelerate_scripts.check_one_rank_calibrates_the_model_after_close(OPTIONS)
     accelerate_scripts.check_a_search_for_the_learning_rate_comes_first(OPTIONS, Path("search"))
     accelerate_scripts.check_gradients_that_nobody_averages_are_reported(OPTIONS)
-    accelerate_scripts.check_a_model_without_a_prepared_optimizer_is_saved_with_a_warning(OPTIONS, Path("own"))
+    accelerate_scripts.check_a_model_without_a_prepared_optimizer_is_not_saved(OPTIONS, Path("own"))
 dpsgd.init().barrier()
 print("all agree")
