@@ -19,7 +19,7 @@ __getattr__ = lazily.importer(
         "Recipe": "config.recipe",
         "Score": "task",
         "Task": "task",
-        "checkpoint": "storage",
+        "checkpoint": "storage.checkpoints",
         "main": "startup.cli",
     },
 )

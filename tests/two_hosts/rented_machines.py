@@ -34,7 +34,7 @@ def start(hosts, *options):
 
 
 def kill(job):
-    """End a job without notice. The ranks on another host are no children of its launcher, but they have its options."""
+    """End a job without notice. Ranks on another host are no children of its launcher, but have its options."""
     ranks = [each for each in psutil.process_iter(["cmdline"]) if "runs/sites" in (each.info["cmdline"] or ())]
     doomed = [each for each in ranks if each.pid != os.getpid() and each not in psutil.Process().parents()]
     for process in doomed:

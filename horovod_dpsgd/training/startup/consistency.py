@@ -25,7 +25,7 @@ def check_consistency(learners: Learners, recipe: Recipe) -> None:
     problem = disagreement(learners.hosts, learners.gather(versions()))
     if problem:
         raise MachineError(problem)
-    facts = {"recipe": hashlib.sha256(recipe.text().encode()).hexdigest()[:12]}
+    facts = {f"the recipe's {key}": repr(value) for key, value in recipe.model_dump(mode="json").items()}
     modules = code_digests()
     everyone = learners.gather((facts, modules))
     first, first_modules = everyone[0]

@@ -8,6 +8,7 @@ that the training loop need not ask for the rank.
 
 import json
 import math
+import socket
 import subprocess
 import sys
 import time
@@ -175,7 +176,7 @@ def _despite_full_disk() -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        warn_once(f"cannot write the run's metrics on {platform.node()}, so some may be missing: {error.strerror}")
+        warn_once(f"cannot write the run's metrics on {socket.gethostname()}, so some may be missing: {error.strerror}")
 
 
 def describe_speed(samples_per_second: float, tokens_per_sample: int | None) -> str:

@@ -72,7 +72,7 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         19: partial(_recipe_to_19, origin),
         20: _recipe_to_20,
         22: _recipe_to_22,
-        24: _recipe_to_24,
+        25: _recipe_to_25,
     }
     return _apply(steps, keys, origin)
 
@@ -141,8 +141,8 @@ def _recipe_to_22(keys: Keys) -> Keys:
     return {"chat_version": 1} | keys
 
 
-def _recipe_to_24(keys: Keys) -> Keys:
-    """Up to format 20, "auto" took quarters without measuring. Format 22 treated all quarters as those of such runs."""
+def _recipe_to_25(keys: Keys) -> Keys:
+    """Up to format 20, "auto" took quarters without measuring. Later ones took all quarters for those of such runs."""
     choice = keys.get("auto_choice")
     if isinstance(choice, dict) and "compression" in choice and keys.get("compression") == 4:
         return keys | {"auto_choice": choice | {UNMEASURED: True}}
