@@ -1,4 +1,7 @@
-"""Tell the other ranks where this one is in its script, for messages, and to learn who takes part in a call.
+"""Tell the other ranks where this one is in its script, to explain a stall and to learn who takes part in a call.
+
+The latter affects results: under accelerate it decides whether a save holds the mean or one learner's weights, and
+whether the ranks share a prepared model (see `integrations/accelerate/callers.py`).
 
 Ranks that wait for some seconds send small messages, also between hosts, and the others answer. Shorter waits cost
 nothing.
