@@ -16,6 +16,7 @@ from benchmarks.common import own_network
 from benchmarks.common.loading import splits
 from horovod_dpsgd.errors import DataError, ModelError, UserError
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.state import with_metadata
 from horovod_dpsgd.terminal.progress import bar, say
 from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.evaluation import Advance, evaluate_together
@@ -219,7 +220,7 @@ class TrainedModel:
         state: dict[str, Any] = {"model": dict(self.saved.weights), "left_out": self.saved.left_out}
         frozen_base.restore(state, model)
         try:
-            model.load_state_dict(state["model"])
+            model.load_state_dict(with_metadata(state["model"], model.state_dict()))
         except RuntimeError as error:
             raise ModelError(f"the weights of {self.run} do not fit the model of its recipe: {error}") from error
         return model.to(self.recipe.device).eval().requires_grad_(False)

@@ -29,6 +29,7 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Mixing
 from horovod_dpsgd.parameters import FlatParameters, checksum
 from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.state import with_metadata
 from horovod_dpsgd.pytorch.tensors import is_wrapper, is_writable, unwrapped
 from horovod_dpsgd.topology import Hierarchical, Topology, lazy, shares_of
 
@@ -324,8 +325,9 @@ class Algorithm(ABC):
         state = upgrade.algorithm_state(state)
         if state.get("algorithm") != self.name:
             raise ValueError(f"cannot load this state into {self.name}: its algorithm is {state.get('algorithm')!r}")
-        _check_same_model(self.model.state_dict(), state["model"])
-        self.model.load_state_dict(state["model"])
+        current = self.model.state_dict()
+        _check_same_model(current, state["model"])
+        self.model.load_state_dict(with_metadata(state["model"], current))
         self.optimizer.load_state_dict(copy_state(state["optimizer"]))  # the optimizer keeps the tensors it is given
         self.step = state["step"]
 

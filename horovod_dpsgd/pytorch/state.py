@@ -4,7 +4,8 @@ import inspect
 import sys
 import threading
 import traceback
-from collections.abc import Iterable
+from collections import OrderedDict
+from collections.abc import Iterable, Mapping
 from contextlib import nullcontext
 from typing import Any
 
@@ -43,6 +44,35 @@ def own_names(saved: Iterable[str], own: Iterable[str]) -> dict[str, str]:
     known = set(own)
     by_bare = {bare(name): name for name in known}
     return {name: name if name in known else by_bare.get(bare(name), name) for name in saved}
+
+
+def with_metadata(state: Any, own: Any) -> Any:
+    """Return a saved `state` with the `_metadata` of `own`, the current state of its object. No tensor is copied.
+
+    A module's `state_dict()` notes the versions of its parts in that attribute, which most copies and messages lose.
+    Some modules, such as MNASNet, then refuse the weights, and others take them for those of an old layout.
+    """
+    if hasattr(state, "_metadata"):
+        return state
+    if isinstance(state, dict) and hasattr(own, "_metadata"):
+        return _labelled(state, own._metadata)
+    if type(state) is dict and isinstance(own, dict):  # it may hold the state of a module
+        return {key: with_metadata(value, own.get(key)) for key, value in state.items()}
+    if type(state) in (list, tuple) and isinstance(own, list | tuple) and len(state) == len(own):
+        return type(state)(map(with_metadata, state, own))
+    return state
+
+
+def with_versions(weights: Mapping[str, Any], model: nn.Module) -> dict[str, Any]:
+    """Return weights to save for `model`, with that part of its `_metadata` which `weights_only` is sure to load."""
+    modules = model.named_modules(remove_duplicate=False)
+    return _labelled(weights, {name: {"version": module._version} for name, module in modules})
+
+
+def _labelled(weights: Mapping[str, Any], metadata: Mapping[str, Any]) -> dict[str, Any]:
+    result = OrderedDict(weights)
+    vars(result)["_metadata"] = metadata
+    return result
 
 
 def by_number(optimizer: torch.optim.Optimizer, state: dict[str, Any]) -> dict[int, Tensor]:

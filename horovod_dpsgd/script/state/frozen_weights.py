@@ -11,7 +11,7 @@ from torch import Tensor
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint
-from horovod_dpsgd.pytorch.state import own_names
+from horovod_dpsgd.pytorch.state import own_names, with_metadata
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 from horovod_dpsgd.script.warnings import listed, log
 from horovod_dpsgd.upgrade import summed_fingerprint
@@ -115,6 +115,7 @@ class SavedWeights:
             log.warning("not restored, because the model or the optimizer's state lacks them: %s", listed(differing))
         for name in wrapped.keys() & weights:
             wrapped[name].detach().copy_(weights.pop(name))
+        weights = with_metadata(weights, self._algorithm.model.state_dict())
         try:
             self._algorithm.model.load_state_dict(weights)  # a model's own method may not take `strict`
         except RuntimeError:  # quantized layers save more than they load, and some models only their adapters

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch.dtensor import is_sharded, sharded_like
-from horovod_dpsgd.pytorch.state import own_names
+from horovod_dpsgd.pytorch.state import own_names, with_metadata
 from horovod_dpsgd.script.warnings import listed, log
 
 Keys = tuple[Any, ...]  # the keys and indices that lead to a tensor in a state
@@ -138,12 +138,13 @@ def load(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:
         on_gpu: The tensors that were on a GPU when they were saved. It decides for those that the object has yet to
             make.
     """
-    own = thing.state_dict() if isinstance(thing, nn.Module) else {}
-    if has_shards(own):
+    may_hold_module = not isinstance(thing, DataState) and any(tensors_in(state))
+    own = thing.state_dict() if may_hold_module or isinstance(thing, nn.Module) else {}
+    if isinstance(thing, nn.Module) and has_shards(own):
         state = sharded_for(own, state)
     elif gpu.type != "cpu":
         _move_to_devices_of(thing, state, on_gpu, gpu)
-    thing.load_state_dict(state)
+    thing.load_state_dict(with_metadata(state, own))
 
 
 def _move_to_devices_of(thing: Any, state: Any, on_gpu: list[Keys], gpu: device) -> None:

@@ -25,7 +25,7 @@ from horovod_dpsgd.job.groups.torch_distributed import TorchGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.dtensor import local, local_like, sharded_like
 from horovod_dpsgd.pytorch.optimizers import parameters_of
-from horovod_dpsgd.pytorch.state import by_number, own_names
+from horovod_dpsgd.pytorch.state import by_number, own_names, with_metadata
 from horovod_dpsgd.script.state.registered import sharded_for
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 
@@ -110,7 +110,9 @@ class Sharded(Replica):
         saved = state.get(DECENTRALIZED)
         if saved:
             model = self.sharded_model
-            model.load_state_dict(sharded_for(model.state_dict(), saved["model"]), strict=not saved["left_out"])
+            current = model.state_dict()
+            weights = with_metadata(sharded_for(current, saved["model"]), current)
+            model.load_state_dict(weights, strict=not saved["left_out"])
             self.refresh()
             beside = list(map(local_like, self._beside(), saved["beside"]))
             own = self._portable(saved, local_like, "/") | {"model": self.model.state_dict(), "beside": beside}
