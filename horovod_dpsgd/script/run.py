@@ -24,7 +24,7 @@ from horovod_dpsgd.script.asynchronous_requests import Reservations
 from horovod_dpsgd.script.latest_means import LatestMeans
 from horovod_dpsgd.script.reader import Reader
 from horovod_dpsgd.script.state import registered
-from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, from_root
+from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.script.step.participant import Participant
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system.once import Once
@@ -239,17 +239,15 @@ class TrainingRun:
                     100 * share,
                 )
 
-    def checkpoint(self) -> dict[str, Any] | None:
-        """Return a copy of the first learner's state, with whole tensors, on the process that writes it. Collective."""
-        if self.is_first or self.replica.is_sharded:  # every rank must contribute its shards
-            return self._checkpoint(keep=self.is_first)
+    def checkpoint(self, is_writer: bool) -> dict[str, Any] | None:
+        """Return a copy of this learner's state, with whole tensors, on the processes that write it. Collective."""
+        if is_writer or self.replica.is_sharded:  # every rank must contribute its shards
+            return self._checkpoint(keep=is_writer)
         return None
 
     def own_checkpoint(self) -> dict[str, Any] | None:
-        """Like `checkpoint`, but on the first rank of every learner."""
-        if self._leads_learner or self.replica.is_sharded:
-            return self._checkpoint(keep=self._leads_learner)
-        return None
+        """Return `checkpoint` on the first rank of every learner."""
+        return self.checkpoint(self._leads_learner)
 
     @cached_property
     def _leads_learner(self) -> bool:
@@ -280,41 +278,8 @@ class TrainingRun:
         optimizer["param_groups"], others = unpack(pack([optimizer["param_groups"], others]))
         return others | {"optimizer": optimizer}
 
-    def read_checkpoint(self, read: Callable[[], Any], read_copy: Callable[[int, str | None], Any]) -> Any:
-        """Return this process's state from the newest checkpoint, or None if there is none. Collective.
-
-        A state is sent only if a rank cannot read it, so only rank 0 needs to see the folder of the means.
-
-        Args:
-            read: The `load` of a `CheckpointFolder`.
-            read_copy: Its `load_copy`.
-        """
-        readers = self.everyone.without_timeout()
-        what = "reading a checkpoint"
-        reads_first = readers.rank == 0 or self.local_checkpoints
-        state = readers.all_or_none(read if reads_first else lambda: None, what)
-
-        # A checkpoint is known by the number of batches that it has trained on, and by the job that has written it.
-        own = (-1, None)
-        if state:
-            own = (state["optimizer"][DECENTRALIZED]["progress"]["batches"], state.get("job"))
-        found = readers.gather(own, what)
-        newest = max(found, key=lambda each: each[0])
-        batches, job = newest
-        if own != newest:
-            state = read_copy(batches, job)
-        if batches < 0 or all(readers.gather(state is not None, what)):
-            return state
-
-        root = found.index(newest)
-        sent = None
-        if readers.rank == root:
-            sent = state | {"model": None}  # the optimizer's state has the weights, too
-        received = from_root(sent, readers, root)
-        return state or received
-
     def load_checkpoint(self, state: dict[str, Any]) -> None:
-        """Resume the optimizer and the registered objects from the result of `read_checkpoint`. Collective."""
+        """Resume the optimizer and the registered objects from a checkpoint. Collective."""
         optimizer: Any = self.algorithm.optimizer
         was_training = schedule_free.is_training(optimizer)
         self.load_optimizer(self.replica.own_state(state["optimizer"]), is_for_all=True)

@@ -41,6 +41,10 @@ def test_a_run_resumes_after_failures_and_signals_with_any_number_of_learners(to
     assert again == f"mean {final['model']['bias'].item()}\n"
 
 
+def test_no_start_loses_a_step_that_a_disk_holds(mpirun, tmp_path, soak):
+    mpirun(3, find_program("disk_histories.py"), tmp_path, *range(100 if soak else 4))
+
+
 @pytest.mark.parametrize(("event", "line"), [("nan", "the model is not finite"), ("full", "No space left")])
 def test_a_state_that_cannot_be_saved_leaves_the_last_one_and_fails_the_run(loaded_python, tmp_path, event, line):
     done = run([loaded_python, SCRIPT, str(tmp_path), f"12={event}"], HUNG, 1)

@@ -98,8 +98,28 @@ def test_a_folder_without_renaming_is_refused(tmp_path, monkeypatch):
 
     monkeypatch.setattr(Path, "rename", rename)
     with pytest.raises(MachineError, match="renamed"):
-        opened(tmp_path)
+        CheckpointFolder(tmp_path, "a").prove()
     assert not list(tmp_path.iterdir())
+
+
+def test_a_folder_that_does_not_list_new_files_is_refused(tmp_path, monkeypatch):
+    listings, glob = {}, Path.glob
+    monkeypatch.setattr(Path, "glob", lambda path, pattern: listings.setdefault(path, list(glob(path, pattern))))
+    with pytest.raises(MachineError, match="not listed"):
+        CheckpointFolder(tmp_path, "a").prove()
+    assert not list(tmp_path.iterdir())
+
+
+def test_other_learners_do_not_find_the_checkpoint_that_proves_a_folder(tmp_path, monkeypatch):
+    def unlink(path, plain=Path.unlink, **options):
+        if path.exists():
+            found.append(CheckpointFolder(tmp_path, "b").load(0))
+        plain(path, **options)
+
+    found = []
+    monkeypatch.setattr(Path, "unlink", unlink)
+    CheckpointFolder(tmp_path, "a").prove()
+    assert found == [None] and not list(tmp_path.iterdir())
 
 
 def test_a_full_disk_is_named(tmp_path, monkeypatch):

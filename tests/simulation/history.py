@@ -107,6 +107,10 @@ def observe(owner, name, wrapper):
     setattr(owner, name, lambda *arguments, **keywords: wrapper(real, *arguments, **keywords))
 
 
+def is_probe(path):
+    return path.name.startswith(folder.PROBE)
+
+
 class History:
     """Lists in the order of time. Creating it changes the package for good.
 
@@ -181,6 +185,9 @@ class History:
         return self.given_states[checkpoint["registered"][-1]["number"]]
 
     def _write_checkpoint(self, real, path, state, **keywords):
+        if is_probe(path.parent):
+            real(path, state, **keywords)
+            return
         self.listings.setdefault(path.parent, []).append(self._files(path.parent))  # which is left if the writer dies
         self._job.reach("save")
         sleep(WRITE_SECONDS)
@@ -193,10 +200,13 @@ class History:
 
     def _change_folder(self, real, folder, *arguments):
         path = real(folder, *arguments)
-        self.listings.setdefault(folder.path, []).append(self._files(folder.path))
+        if not is_probe(folder.path):
+            self.listings.setdefault(folder.path, []).append(self._files(folder.path))
         return path
 
     def _resume(self, real, folder, *arguments):
+        if is_probe(folder.path):
+            return real(folder, *arguments)
         if self.updates:
             self._job.reach("resume")
         files, checkpoint = self._files(folder.path), real(folder, *arguments)

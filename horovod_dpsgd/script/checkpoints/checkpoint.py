@@ -23,8 +23,11 @@ from horovod_dpsgd.job.elastic.state import pack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals, Minutes
 from horovod_dpsgd.pytorch import timeline
+from horovod_dpsgd.pytorch.state import with_versions
 from horovod_dpsgd.script import schedule_free
+from horovod_dpsgd.script.checkpoints.disks import GroupFolder
 from horovod_dpsgd.script.checkpoints.folder import TEMPORARY, CheckpointFolder
+from horovod_dpsgd.script.elastic.run import ElasticRun
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
@@ -70,6 +73,7 @@ class Checkpoint:
         self._learners = run.everyone.without_timeout()
         self._signals = DeferredSignals()
         self._path = folder.expanduser().absolute()
+        self._group: GroupFolder | None = None  # None in an elastic job
         self._writer: threading.Thread | None = None
         self._state: dict[str, Any] | None = None  # from `_take_snapshot`, until it is written
         self._problem: str | None = None  # why this learner's last write has failed
@@ -114,24 +118,56 @@ class Checkpoint:
             self._has_stopped_early = run.step < run.progress.last_step
             self._is_temporary = False
             run.require_confirmation()
-            with run.saving(is_final=True), timeline.section("saving"):
-                is_saved = self._save()
-            if is_saved is None:
-                run.note_unsaved()
-            elif not is_saved:
-                problem = self._problem or "see the warning of the first learner"
-                raise MachineError(f"the final checkpoint could not be saved in {self._folder.path}: {problem}")
+            if not self._is_saved_already(first_step):
+                self._save_final()
         self._signals.received.update(*self._learners.gather_local(self._signals.received))
         self._signals.deliver()
+
+    def _is_saved_already(self, first_step: int) -> bool:
+        """Return whether a fixed group still has the mean that it has loaded, and so changes no disk. Collective."""
+        if self._group is None or not self._group.has_loaded_mean:
+            return False
+        return all(self._learners.gather(self._run.step == first_step))
+
+    def _save_final(self) -> None:
+        """Raise MachineError if the mean cannot be saved, but only after all other disks have it. Collective."""
+        run = self._run
+        with run.saving(is_final=True), timeline.section("saving"):
+            is_saved = self._save()
+        if is_saved is None:
+            run.note_unsaved()
+            return
+        problem = ""
+        if not is_saved:
+            reason = self._problem or "see the warning of the first learner"
+            problem = f"the final checkpoint could not be saved in {self._folder.path}: {reason}"
+        if self._group:
+            problem = self._learners.first_problem(self._learners.gather(problem))
+        if problem:
+            raise MachineError(problem)
+
+    def _read(self) -> Any:
+        """Prove the folder, and return this rank's state from the newest checkpoint, or None. Collective."""
+        run = self._run
+        learners = self._learners
+        learner = run.replica.counterparts.rank
+        is_elastic = isinstance(learners, ElasticLearners)
+        job = cast(ElasticLearners, learners).leader.options.job if is_elastic else learners.broadcast(uuid.uuid4().hex)
+        self._folder = CheckpointFolder(self._path, job, learner, run.min_learners, self._keep)
+
+        def read_own() -> Any:
+            self._folder.prove()
+            return self._folder.load(run.progress.batches)
+
+        if isinstance(run, ElasticRun):
+            return run.read_checkpoint(read_own)
+        self._group = GroupFolder(self._folder, learners, learner, learners.rank == 0 or run.local_checkpoints)
+        return self._group.load(run.progress.batches)
 
     def _resume(self) -> bool:
         """Return whether a checkpoint was loaded. Collective."""
         run = self._run
-        learners = self._learners
-        is_elastic = isinstance(learners, ElasticLearners)
-        job = cast(ElasticLearners, learners).leader.options.job if is_elastic else learners.broadcast(uuid.uuid4().hex)
-        self._folder = CheckpointFolder(self._path, job, run.replica.counterparts.rank, run.min_learners, self._keep)
-        state = run.read_checkpoint(partial(self._folder.load, run.progress.batches), self._folder.load_copy)
+        state = self._read()
         state = state and upgrade.checkpoint(state, str(self._path))  # only now is it this rank's own
         self._saved_classes = state["registered_classes"] if state else []
         self._check_registered()
@@ -210,27 +246,39 @@ class Checkpoint:
                 self._start_writing(self._folder.save_local, in_background=True)
 
     def _save(self, in_background: bool = False) -> bool | None:
-        """Save the mean, and return what `write_once` does. A failure in the background is not known. Collective."""
+        """Save the mean on every disk, since any of them may be lost. Collective.
+
+        Returns False if this rank knows of a failure, which it does not in the background, and None without a writer.
+        """
         run = self._run
-        learners = self._learners
+        self._finish_writing()  # which frees its memory, and lets the mean replace all local files
+        with run.averaged(*self._modules()):
+            # After a partition the counts differ. All take the largest, so that no later save seems to be older
+            everyone = self._learners.gather_living([run.progress.batches, self._is_temporary]).values()
+            run.progress.batches = round(max(batches for batches, _ in everyone))
+            self._is_temporary = all(is_temporary for _, is_temporary in everyone)  # a signal may reach only one
+            if self._group is None:
+                return self._write_elastic(in_background)
+            if self._take_snapshot(partial(run.checkpoint, self._group.is_writer)):
+                return self._start_writing(self._folder.save, in_background)
+            return True
+
+    def _write_elastic(self, in_background: bool) -> bool | None:
+        """Write the mean, and return what `write_once` does. Learners come and go, so each save finds its writers."""
+        run = cast(ElasticRun, self._run)
+        learners = cast(ElasticLearners, self._learners)
 
         def write() -> bool:
             if self._is_finite:
                 self._claim()
             return self._start_writing(self._folder.save, in_background)
 
-        self._finish_writing()  # which frees its memory, and lets the mean replace all local files
-        with run.averaged(*self._modules()):
-            # After a partition the counts differ. All take the largest, so that no later save seems to be older
-            everyone = learners.gather_living([run.progress.batches, self._is_temporary]).values()
-            self._left_to_other = run.progress.batches = round(max(batches for batches, _ in everyone))
-            self._is_temporary = all(is_temporary for _, is_temporary in everyone)  # a signal may reach only one
-            is_saved = write_once(learners, partial(self._take_snapshot, run.checkpoint), write)
-            # Every other disk of an elastic job gets the mean too, since any of them may be lost
-            if is_saved and isinstance(learners, ElasticLearners) and run.can_save():
-                is_writer = learners.leader.call(lambda _: bool(self._left_to_other) and self._claim())
-                if is_writer and self._take_snapshot(run.own_checkpoint):
-                    write()
+        self._left_to_other = run.progress.batches
+        is_saved = write_once(learners, partial(self._take_snapshot, run.first_checkpoint), write)
+        if is_saved and run.can_save():
+            is_writer = learners.leader.call(lambda _: bool(self._left_to_other) and self._claim())
+            if is_writer and self._take_snapshot(run.own_checkpoint):
+                write()
         return is_saved
 
     def _claim(self) -> bool:
@@ -270,7 +318,8 @@ class Checkpoint:
         """Return the contents of the file, which later steps do not modify."""
         optimizer = state["optimizer"]  # its tensors are copies, but not those inside tuples or other objects
         optimizer["state"] = map_state(lambda x: x if torch.is_tensor(x) else copy.deepcopy(x), optimizer["state"])
-        about = {"step": self._run.step, "model": optimizer[DECENTRALIZED]["model"]}
+        model = getattr(self._run.replica, "sharded_model", self._run.algorithm.model)
+        about = {"step": self._run.step, "model": with_versions(optimizer[DECENTRALIZED]["model"], model)}
         about |= {"stopped_early": True} if self._has_stopped_early else {}
         about |= {TEMPORARY: True} if self._is_temporary else {}
         return about | state | {"registered_classes": self._registered_classes()}
@@ -285,7 +334,9 @@ class Checkpoint:
         return True
 
     def _fail(self, step: int, problem: str) -> bool:
-        log.warning("step %d is not saved: %s", step, problem)
+        hosts = self._learners.hosts
+        place = f" on {hosts[self._learners.rank]}" if self._group and len(set(hosts)) > 1 else ""
+        log.warning("step %d is not saved%s: %s", step, place, problem)
         self._problem = problem
         return False
 

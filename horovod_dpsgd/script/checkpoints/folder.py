@@ -13,6 +13,7 @@ import logging
 import os
 import pickle
 import re
+import shutil
 import uuid
 from collections.abc import Iterable
 from contextlib import suppress
@@ -28,17 +29,21 @@ from horovod_dpsgd.errors import DataError, MachineError
 from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
-from horovod_dpsgd.system.files import write_whole
 
 log = logging.getLogger(__name__)
 
 NAME = re.compile(r"checkpoint-(?P<count>\d+)\.pt")
 PARTIAL = re.compile(r"\.(checkpoint|learner-\d+)-(?P<count>\d+)\.pt\.\w+")
 CLAIM = re.compile(r"\.claim-(?P<count>\d+)")
+PROBE = ".probe-"  # begins the name of the folder in which `prove` works
 TEMPORARY = "temporary"  # a key that only the checkpoints of the default clock have: see `retention`
 MALFORMED = (RuntimeError, EOFError, pickle.UnpicklingError)
 UNREADABLE = (OSError, *MALFORMED)  # what torch.load raises
 DISK_ERROR = "{} cannot be read. Check the disk, and try again: {}"
+
+
+class NoneIntact(DataError):
+    """A folder has checkpoints, but all are damaged."""
 
 
 class CheckpointFolder:
@@ -49,10 +54,14 @@ class CheckpointFolder:
         learner: This learner's number.
         min_learners: See `local_files.to_resume_from`.
         keep: How many means stay, or local files of each learner (0: all).
+
+    Attributes:
+        loaded: The files that `load` has last read.
     """
 
     def __init__(self, path: Path, job: str, learner: int = 0, min_learners: int = 1, keep: int = 2) -> None:
         self.path = path
+        self.loaded: list[Path] = []
         self._job = job
         self._learner = learner
         self._min_learners = min_learners
@@ -60,9 +69,30 @@ class CheckpointFolder:
         self._at_start: set[Path] = set()
         self._is_temporary = cache(_is_temporary)  # with keep=0 there may be thousands of files
 
-    def load(self, batches: int) -> Any:
-        """Return the newest intact checkpoint, or None if none has a batch count above `batches`."""
-        self._check_writable()
+    def prove(self) -> None:
+        """Create the folder, and save, find and delete a tiny checkpoint. Raises MachineError if that fails."""
+        self._at_start = set(self._files(local_files.NAME, NAME))
+        probe = CheckpointFolder(self.path / f"{PROBE}{uuid.uuid4().hex}", self._job)  # which no search enters
+        try:
+            probe.path.mkdir(parents=True)
+            try:
+                probe.save({"step": 1, "model": {"weight": torch.zeros(1, device="cpu")}}, 1)
+                is_found = probe.load(0) is not None
+            finally:
+                probe._mean_file(1).unlink(missing_ok=True)  # by name, since a listing may lack it
+                shutil.rmtree(probe.path)
+        except (OSError, CheckpointError, DataError) as error:
+            reason = getattr(error.__cause__ or error, "strerror", None) or error  # if possible, the same on all ranks
+            raise MachineError(f"checkpoints cannot be written to {self.path} and renamed there: {reason}") from None
+        if not is_found:
+            raise MachineError(f"a new checkpoint is not listed in {self.path}: mount it without a cache of listings")
+
+    def load(self, batches: int, may_skip_all: bool = False) -> Any:
+        """Return the newest intact checkpoint, or None if none has a batch count above `batches`.
+
+        Args:
+            may_skip_all: Whether the run has a state from elsewhere. Otherwise one must be intact, if there are any.
+        """
         self._check_formats()
         damaged: dict[Path, str] = {}
         state = None
@@ -81,19 +111,24 @@ class CheckpointFolder:
                     chosen = self._choose(newer[-1], own)
                     problems = _problems(chosen)
                     if not problems:
-                        state = local_files.load_mean(chosen) if own else _read(newer[-1])
+                        state = _read(chosen)
+                        self.loaded = chosen
                 damaged |= problems
             except UNREADABLE as error:
                 if all(map(os.path.lexists, candidates)):  # else a newer one has just replaced it
                     if isinstance(error, OSError):
                         raise DataError(DISK_ERROR.format(self.path, error)) from None
                     raise DataError(f"{newer[-1]} cannot be loaded. Delete it to train without it: {error}") from None
-        if damaged and state is None and not batches:
-            raise DataError(f"{'; '.join(damaged.values())}. No checkpoint is intact: delete them to start from step 0")
+        if damaged and state is None and not (batches or may_skip_all):
+            problem = "; ".join(damaged.values())
+            raise NoneIntact(f"{problem}. No checkpoint is intact: delete them to start from step 0")
         for path, problem in damaged.items():
-            log.warning("%s. It is renamed to *.damaged, and the run resumes from the state before it", problem)
-            with suppress(FileNotFoundError):  # another learner has renamed it
-                path.rename(f"{path}.damaged")
+            log.warning("%s. It is renamed to *.damaged, and the run resumes without it", problem)
+            try:
+                with suppress(FileNotFoundError):  # another learner has renamed it
+                    path.rename(f"{path}.damaged")
+            except OSError as error:
+                raise DataError(f"{path} is damaged, and cannot be renamed: {error.strerror}") from None
         return state
 
     def _choose(self, newest: Path, by_learner: dict[int, Path]) -> list[Path]:
@@ -105,15 +140,17 @@ class CheckpointFolder:
         if not by_learner:
             return [newest]
         files = local_files.saved_with(newest, by_learner.values())
+        if not local_files.decentralized_part(peek(newest))["progress"].get("run"):
+            # A fixed group saves at one step. Other files are left from a time when other learners had this disk
+            files = [path for path in files if _save_of(path) == _save_of(newest)]
         return local_files.to_resume_from(files, by_learner.get(self._learner), self._min_learners)
 
-    def load_copy(self, batches: int, job: str | None) -> Any:
-        """Return the mean that another learner has loaded, if it is intact here too; else None. It changes no file."""
-        path = self._mean_file(batches)
+    def read_again(self, names: list[str]) -> Any:
+        """Return what another rank has `loaded` from this folder, and has thereby checked; None if that fails."""
         try:
-            return _read(path) if job and not damage(path) and peek(path).get("job") == job else None
-        except UNREADABLE as error:
-            log.debug("%s will be received from another learner: %s", path, error)
+            return _read([self.path / name for name in names])
+        except UNREADABLE as error:  # a network file system may not show them yet
+            log.debug("%s will be received from another rank: %s", names, error)
             return None
 
     def _mean_file(self, batches: int) -> Path:
@@ -207,15 +244,6 @@ class CheckpointFolder:
             except OSError as error:
                 raise DataError(DISK_ERROR.format(self.path, error)) from None
 
-    def _check_writable(self) -> None:
-        probe = self.path / f".probe-{uuid.uuid4().hex}"
-        try:
-            self.path.mkdir(parents=True, exist_ok=True)
-            write_whole(probe, b"")
-            probe.unlink()
-        except OSError as error:
-            raise MachineError(f"checkpoints cannot be written to {self.path} and renamed there: {error}") from None
-
     def _files(self, *patterns: re.Pattern[str]) -> dict[Path, int]:
         """Return the matching files with their batch counts: the oldest first, and equal ones by their pattern."""
         pairs = product(patterns, sorted(self.path.glob("*")))
@@ -235,5 +263,12 @@ def _problems(paths: Iterable[Path], with_tensors: bool = True) -> dict[Path, st
     return {path: f"{path} cannot be loaded, because it is damaged ({why})" for path, why in found.items() if why}
 
 
-def _read(path: Path) -> Any:
-    return torch.load(path, map_location="cpu", weights_only=True)
+def _save_of(path: Path) -> tuple[str | None, int]:
+    state = peek(path)
+    return state.get("job"), state["step"]
+
+
+def _read(paths: list[Path]) -> Any:
+    if local_files.NAME.fullmatch(paths[0].name):
+        return local_files.load_mean(paths)
+    return torch.load(paths[0], map_location="cpu", weights_only=True)

@@ -54,12 +54,12 @@ class AsynchronousRun(ElasticRun):
     def _is_save_due(self, membership: Membership, last: int, step: int, wants_save: bool) -> bool:
         return membership.count.is_save_due(step, wants_save)
 
-    def checkpoint(self) -> dict[str, Any] | None:
+    def first_checkpoint(self) -> dict[str, Any] | None:
         """A periodic save also answers a request that came during it. All have heard of that by now."""
         membership = self._membership
         if membership:
             membership.count.saved_for = membership.network.status.saves
-        return super().checkpoint()
+        return super().first_checkpoint()
 
     def prepare_step(self) -> bool:
         step = self.algorithm.step

@@ -190,7 +190,8 @@ class ElasticRun(TrainingRun):
         if self._membership and self._leader.stage == Stage.TRAINING:
             self._membership.lifecycle.writer.rely_on(None)
 
-    def checkpoint(self) -> dict[str, Any] | None:
+    def first_checkpoint(self) -> dict[str, Any] | None:
+        """Return `own_checkpoint` on the first learner."""
         return self.own_checkpoint() if self._leader.call(lambda membership: membership.lifecycle.is_first()) else None
 
     def own_checkpoint(self) -> dict[str, Any] | None:
@@ -198,8 +199,8 @@ class ElasticRun(TrainingRun):
         combine = partial(rank_states.combined, ranks=self._ranks)
         return self._checkpoint(self._ranks.is_leader, not self.omits_frozen, combine)
 
-    def read_checkpoint(self, read: Callable[[], Any], read_copy: Callable[[int, str | None], Any]) -> Any:
-        """Each learner reads what it has. `Joining` finds the newest."""
+    def read_checkpoint(self, read: Callable[[], Any]) -> Any:
+        """Return this rank's part of what `read` returns on the leader. `Joining` finds the newest of all learners."""
         state = self._ranks.share(read)
         return state and rank_states.own(state, self._ranks)
 

@@ -44,7 +44,7 @@ def train(name, steps, before=(), inside=(), after_step=lambda step: None):
 
 
 def slow_save(state, file, save=torch.save):
-    assert has_trained_on.wait(120)
+    assert threading.current_thread() is threading.main_thread() or has_trained_on.wait(120)
     save(state, file)
 
 
