@@ -4,7 +4,7 @@
 
     trainer = Trainer(strategy=DecentralizedStrategy(rescale_updates=True))
 
-As always with Lightning, the data is divided among the learners, and learner 0 writes the files.
+As always with Lightning, the data is divided among the learners, and each disk gets the checkpoints.
 
 If both packages are imported, the one whose `LightningModule` the script has subclassed is used.
 """
@@ -14,8 +14,8 @@ from __future__ import annotations
 import functools
 import os
 import sys
-from collections.abc import Mapping
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, suppress
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
@@ -26,13 +26,16 @@ import torch
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.base import copy_state
-from horovod_dpsgd.integrations import process_group, warn_if_older
+from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.integrations import disks, process_group, warn_if_older
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.pytorch import scaler
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
+from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 
 if TYPE_CHECKING:
@@ -113,6 +116,8 @@ class DecentralizedStrategy(DDPStrategy):
         self.options = options
         self.mean = Mean()
         self._resumed_from: str | Path | None = None
+        self._is_resuming = False  # whether all ranks are about to load a checkpoint
+        self._is_keeper_of: dict[str, bool] = {}  # by folder: whether this rank is the first of its disk
 
     # Ranks and devices
 
@@ -209,7 +214,7 @@ class DecentralizedStrategy(DDPStrategy):
     def on_validation_end(self) -> None:
         self.mean.turn_off()
 
-    # Learner 0 writes the checkpoint, with the mean. The others save their own states, in folders next to it
+    # The first rank of each disk writes the checkpoint, with the mean. The ranks' own states are in folders next to it
 
     def lightning_module_state_dict(self) -> dict[str, Any]:
         with self.mean.on():
@@ -221,30 +226,81 @@ class DecentralizedStrategy(DDPStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
+        if self._is_keeper(os.path.dirname(filepath)) and not self.is_global_zero:
+            self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
         if not self.is_global_zero and "optimizer_states" in checkpoint:
             state = {"optimizer_states": checkpoint["optimizer_states"]}
             self.checkpoint_io.save_checkpoint(state, self._own_file(filepath), storage_options)
+
+    def _is_keeper(self, folder: str) -> bool:
+        """Return whether this rank is the first of those that see the same folder. The first call is collective."""
+        if folder not in self._is_keeper_of:
+            self._is_keeper_of[folder] = self.is_global_zero
+            try:
+                if self.world_size > 1 and "://" not in folder:  # all hosts see the same remote storage
+                    self._is_keeper_of[folder] = Disks.find(Path(folder), dpsgd.init()).is_keeper
+            except RecipeError as error:
+                if self.is_global_zero:
+                    log.warning("%s. Only the disk of rank 0 gets the model", error)
+        return self._is_keeper_of[folder]
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
         if not self.is_global_zero:
             self.checkpoint_io.remove_checkpoint(self._own_file(filepath))
+            if self._is_keeper_of.get(os.path.dirname(filepath)):
+                self.checkpoint_io.remove_checkpoint(filepath)
+
+    def setup_environment(self) -> None:
+        super().setup_environment()
+        assert self.lightning_module is not None
+        connector = self.lightning_module.trainer._checkpoint_connector
+        vars(connector)["resume_start"] = functools.partial(self._resume_together, connector)
+
+    def _resume_together(self, connector: Any, path: str | Path | None = None, *args: Any, **kwargs: Any) -> None:
+        """Each rank looks for `ckpt_path="last"` on its own disk. One that finds none would call no hook."""
+        paths = dpsgd.init().without_timeout().gather(path, disks.WHAT)
+        self._is_resuming = True
+        try:
+            type(connector).resume_start(connector, path or next(filter(None, paths), None), *args, **kwargs)
+        finally:
+            self._is_resuming = False
 
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
         self._resumed_from = checkpoint_path
         options = {} if weights_only is None else {"weights_only": weights_only}  # Lightning 2.5 does not know it
-        return super().load_checkpoint(checkpoint_path, **options)
+        load = functools.partial(super().load_checkpoint, **options)
+        return self._load_from_any_disk(checkpoint_path, load) if self._is_resuming else load(checkpoint_path)
+
+    def _load_from_any_disk(self, path: str | Path, load: Callable[[str | Path], dict[str, Any]]) -> dict[str, Any]:
+        """Return the newest checkpoint of this name to train on, and the first rank's to evaluate. Collective."""
+        assert self.lightning_module is not None
+        ranks = dpsgd.init().without_timeout()
+        try:
+            checkpoint = load(path)
+            own = [disks.Held(str(path), checkpoint.get("global_step", 0), is_whole=True)]
+        except FileNotFoundError:  # another disk may have it
+            own = []
+        held = ranks.gather(own, disks.WHAT)
+        if self.lightning_module.trainer.state.fn != "fit":  # the best is not the newest
+            first = next(filter(None, held), [])
+            held = [of_rank if of_rank and of_rank[0].step == first[0].step else [] for of_rank in held]
+        found = disks.newest(held, ranks)
+        if found is None:
+            return load(path)  # which raises Lightning's own error
+        source, chosen = found
+        has_it = any(each.step == chosen.step for each in own)
+        with disks.copied(Path(chosen.path), source, has_it, ranks) as copy:
+            return load(copy) if copy else checkpoint
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
         self._begin()
         super().load_optimizer_state_dict(checkpoint)
-        if self.is_global_zero or self._resumed_from is None:
-            return
-        try:
-            state = self.checkpoint_io.load_checkpoint(self._own_file(self._resumed_from))
-        except FileNotFoundError:  # saved by fewer learners: use learner 0's state, which is loaded already
-            return
-        load_own(self.optimizers, state["optimizer_states"])
+        states = None
+        if not self.is_global_zero and self._resumed_from is not None:
+            with suppress(FileNotFoundError):  # saved by fewer learners, or on another disk
+                states = self.checkpoint_io.load_checkpoint(self._own_file(self._resumed_from))["optimizer_states"]
+        load_own(self.mean.optimizers, states, dpsgd.init().without_timeout())
 
     def _own_file(self, path: str | Path) -> str:
         if os.path.islink(path):  # last.ckpt may be a link

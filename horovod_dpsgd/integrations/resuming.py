@@ -3,18 +3,36 @@
 from collections.abc import Sequence
 from typing import Any
 
-import torch
-
 from horovod_dpsgd import upgrade
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 
 
-def load_own(optimizers: Sequence[torch.optim.Optimizer], states: Sequence[dict[str, Any]]) -> None:
-    """Load the states that this learner has saved. The optimizers must have loaded learner 0's before.
+def load_own(
+    optimizers: Sequence[DecentralizedOptimizer],
+    states: Sequence[dict[str, Any]] | None,
+    ranks: Learners | None = None,
+) -> None:
+    """Load the states that this rank has saved, if all ranks have theirs. The checkpoint's own must be loaded before.
 
-    States of a job with another number of learners or another topology are ignored. All learners then resume from
-    learner 0's state and the mean of the weights.
+    Some are lacking if the number of learners or the topology has changed, or if a host was replaced or has other ranks
+    now. All learners then resume from the state that rank 0 has loaded.
+
+    Args:
+        states: The contents of this rank's file, if it has one.
+        ranks: All ranks, if all make this call.
     """
-    for optimizer, state in zip(optimizers, map(upgrade.optimizer_state, states), strict=True):
-        if state[DECENTRALIZED]["saved_by"] == optimizer.state_dict()[DECENTRALIZED]["saved_by"]:
+    upgraded = list(map(upgrade.optimizer_state, states)) if states else [{} for _ in optimizers]
+    for optimizer, state in zip(optimizers, upgraded, strict=True):
+        state_sync = optimizer.participant.state_sync
+        loaded = state_sync.loaded
+        saved = state.get(DECENTRALIZED, {})
+        # A file of another step is left from an earlier checkpoint of the same name
+        is_own = saved.get("saved_by") == loaded.name and saved["step"] == loaded.step
+        answer = (is_own or loaded.saved_by == loaded.name, loaded.saved_by)
+        has_own, saved_by = zip(*(ranks.gather(answer, "resuming") if ranks else [answer]), strict=True)
+        if not all(has_own):
+            state_sync.follow_first(saved_by[0])  # each disk's checkpoint may have the state of another learner
+        elif is_own:
             optimizer.load_state_dict(state)

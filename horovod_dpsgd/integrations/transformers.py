@@ -7,12 +7,13 @@
     DecentralizedTrainer = decentralized(Trainer, rescale_updates=True)
     trainer = DecentralizedTrainer(model=model, args=TrainingArguments(...), train_dataset=data)
 
-As always with Trainer, the data is divided among the learners, and learner 0 writes the files.
+As always with Trainer, the data is divided among the learners, and each disk gets the checkpoints.
 """
 
 import functools
 import math
 from collections.abc import Mapping
+from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 from typing import Any, ClassVar, TypeVar, cast
@@ -24,13 +25,15 @@ from torch import Tensor
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.integrations import process_group, warn_if_older
+from horovod_dpsgd.integrations import process_group, trainer_disks, warn_if_older
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator, callers
+from horovod_dpsgd.integrations.disks import newest_folder
 from horovod_dpsgd.integrations.elastic.trainer import ElasticTrainer
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.token_weights import TokenWeights, were_counted_by_rank
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.job.elastic.options import Options, ranks_per_learner
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import processes
 from horovod_dpsgd.terminal.command_line import exit_on_user_error
 
@@ -99,6 +102,11 @@ class _MeanAtTheEnd(TrainerCallback):
         self._mean.turn_on(keep_changes=True)
 
 
+def _fixed_group() -> Learners | None:
+    """Return all ranks, without a timeout, if there are several and they cannot leave."""
+    return None if processes.is_elastic() or dpsgd.size() == 1 else dpsgd.init().without_timeout()
+
+
 def _at_least_one(num_items: Any) -> Any:
     """A loss is divided by this rank's number of labels, which unlike the sum over all ranks may well be zero."""
     if isinstance(num_items, Tensor):
@@ -112,6 +120,7 @@ class _Decentralized(Trainer):
     dpsgd_options: ClassVar[Mapping[str, Any]]
     _is_local_save_due = False  # by a signal, in an elastic job
     _weighs_tokens = False
+    _knows_disks = False
 
     def create_accelerator_and_postprocess(self) -> None:
         """Called when a trainer is created. Raises ValueError if its arguments were created too early."""
@@ -124,6 +133,7 @@ class _Decentralized(Trainer):
             vars(self.args).update(average_tokens_across_devices=False, _dpsgd_weighs_tokens=True)
         self._weighs_tokens = hasattr(self.args, "_dpsgd_weighs_tokens") and dpsgd.size() > 1
         self._token_weights = TokenWeights()
+        self._resuming = ExitStack()  # holds the copy of another disk's checkpoint, which the first step still reads
         super().create_accelerator_and_postprocess()
         self.accelerator.__class__ = DecentralizedAccelerator  # Trainer has no option for another accelerator
         self.accelerator.decentralize(self.dpsgd_options, self.args.gradient_accumulation_steps)
@@ -156,12 +166,18 @@ class _Decentralized(Trainer):
             tr_loss.fill_(losses / (weights or 1))
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
 
-    def train(self, *args: Any, **kwargs: Any) -> Any:
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """Train, then end DPSGD: the model holds the mean of the learners, or the best checkpoint."""
         self._token_weights = TokenWeights()
         self.callback_handler.callbacks.insert(0, _MeanAtTheEnd(self.accelerator.mean))
         try:
-            output = super().train(*args, **kwargs)
+            with self._resuming:
+                checkpoint = self._newest_of_all_disks(resume_from_checkpoint)
+                if args:
+                    args = (checkpoint, *args)
+                elif checkpoint is not None:  # a subclass may take no such argument
+                    kwargs["resume_from_checkpoint"] = checkpoint
+                output = super().train(*args, **kwargs)
         finally:
             self.remove_callback(_MeanAtTheEnd)
             self.accelerator.mean.turn_off()
@@ -170,9 +186,27 @@ class _Decentralized(Trainer):
         self.accelerator._end_dpsgd()
         return output
 
+    def _newest_of_all_disks(self, resume_from_checkpoint: Any) -> Any:
+        """A script that looks for a checkpoint itself gets another answer on each disk, so all ranks always ask."""
+        ranks = _fixed_group()
+        if ranks is None:
+            return resume_from_checkpoint
+        held = trainer_disks.held_for(resume_from_checkpoint, self.args)
+        return self._resuming.enter_context(newest_folder(held, ranks)) or resume_from_checkpoint
+
     def _load_best_model(self) -> None:
         self.accelerator.mean.leave_training_weights()  # or the optimizer's next `eval()` would change the best weights
-        super()._load_best_model()
+        ranks = _fixed_group()
+        if ranks is None:
+            super()._load_best_model()
+            return
+        have_it = ranks.gather(trainer_disks.has_model(self.state.best_model_checkpoint), "loading the best model")
+        if have_it[ranks.rank] or not any(have_it):  # then Trainer warns
+            super()._load_best_model()
+        if any(have_it):
+            trainer_disks.share_model(cast("torch.nn.Module", self.model), have_it.index(True), ranks)
+        if self.args.should_save and self.args.save_total_limit == 1 and not have_it[ranks.rank]:
+            self.state.best_model_checkpoint = None  # or Trainer would delete all others on this disk, and then fail
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
         with self.accelerator.mean.on(keep_changes=True):
@@ -193,6 +227,11 @@ class _Decentralized(Trainer):
         return self.accelerator.mean.has_local_checkpoints and self.state.best_global_step != self.state.global_step
 
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        self._resuming.close()
+        ranks = _fixed_group()
+        if ranks and not self._knows_disks and not self.args.save_only_model:  # else other hosts need no folder
+            trainer_disks.save_on_every_disk(Path(self._get_output_dir(trial)), self.args, ranks)
+            self._knows_disks = True
         is_local = self._is_local_save_due or self._saves_locally()
         pushes = self.args.push_to_hub
         self.args.push_to_hub = pushes and not is_local  # one learner's weights are not the model
@@ -201,6 +240,11 @@ class _Decentralized(Trainer):
                 super()._save_checkpoint(model, trial)
         finally:
             self.args.push_to_hub = pushes
+        if ranks and self.args.load_best_model_at_end:  # a rank notes only what its disk has, but all must load it
+            paths = ranks.gather(self.state.best_model_checkpoint, "saving a checkpoint")
+            latest = f"checkpoint-{self.state.best_global_step}"
+            known = [path for path in (paths[ranks.rank], *paths) if path]
+            self.state.best_model_checkpoint = max(known, key=lambda path: Path(path).name == latest, default=None)
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         with self.accelerator.mean.off():
@@ -211,7 +255,7 @@ class _Decentralized(Trainer):
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
         if checkpoint is not None:
-            self.accelerator.load_own(checkpoint)
+            self.accelerator.load_own(checkpoint, _fixed_group())
             self._token_weights.load(Path(checkpoint), self.args.process_index, self._train_batch_size)
             if were_counted_by_rank(Path(checkpoint)) and not processes.is_elastic():
                 self.accelerator.mean.optimizers[0].participant.align_ranks()

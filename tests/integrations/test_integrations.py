@@ -61,6 +61,13 @@ def test_lightning(mpirun, tmp_path, soak):
     assert files(tmp_path / "whole" / "checkpoints") == names | {f"learner_1/{name}" for name in names} | {"last.ckpt"}
 
 
+@pytest.mark.mpi
+def test_frameworks_resume_from_the_newest_of_separate_disks(mpirun, tmp_path):
+    pytest.importorskip("accelerate")
+    pytest.importorskip("lightning")
+    mpirun(2, find_program("frameworks_on_disks.py"), tmp_path, "trainer", "accelerate", "lightning")
+
+
 @pytest.mark.parametrize(("labels", "divisor"), [([-100, -100], 1), ([3, 4], 2)])
 def test_trainer_never_divides_a_loss_by_zero_labels(tmp_path, labels, divisor):
     pytest.importorskip("accelerate")

@@ -3,7 +3,7 @@
 import copy
 import inspect
 from collections.abc import Callable, Mapping, Sized
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,15 +21,18 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.accelerate import callers, unprepared
+from horovod_dpsgd.integrations.accelerate.folders import held_in
 from horovod_dpsgd.integrations.accelerate.prepared_model import Use, without_wrapper
 from horovod_dpsgd.integrations.accelerate.prepared_optimizer import PreparedOptimizer
 from horovod_dpsgd.integrations.accelerate.saves import Saves
 from horovod_dpsgd.integrations.accelerate.shared_models import SharedModels
+from horovod_dpsgd.integrations.disks import newest_folder
 from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
@@ -312,9 +315,12 @@ class DecentralizedAccelerator(Accelerator):
         training = [each for each in self.mean.optimizers if schedule_free.is_training(each.optimizer)]
         folders: list[str] = []
         hook = self.register_load_state_pre_hook(lambda _models, folder: folders.append(folder))
-        super().load_state(input_dir, *args, **kwargs)
-        hook.remove()
-        self.load_own(folders[0])
+        job = self._shared.job
+        ranks = job.without_timeout() if self._saves.is_called_by_all(job, "load_state()") else None
+        with newest_folder(held_in(input_dir), ranks) if ranks else nullcontext() as newest:
+            super().load_state(newest or input_dir, *args, **kwargs)
+            hook.remove()
+            self.load_own(folders[0], ranks)
         for optimizer in training if self._is_elastic else ():  # it was saved at its evaluation weights
             optimizer.train()
         if self.training_loader is not None and self.mean.optimizers:
@@ -336,13 +342,21 @@ class DecentralizedAccelerator(Accelerator):
     def _decentralized(self) -> list[PreparedOptimizer]:
         return [optimizer for optimizer in self._optimizers if isinstance(optimizer, PreparedOptimizer)]
 
-    def load_own(self, folder: str | Path) -> None:
-        """Load the result of `save_own`, after the checkpoint is loaded."""
+    def load_own(self, folder: str | Path, ranks: Learners | None = None) -> None:
+        """Load the result of `save_own`, after the checkpoint is loaded.
+
+        Args:
+            folder: That of the checkpoint.
+            ranks: All ranks of a fixed group, if all make this call.
+        """
         if self._is_elastic:
             for optimizer in self.mean.optimizers:
                 load_locally(optimizer, Path(folder))
-        elif self.process_index > 0 and self._own_file(folder).exists():
-            load_own(self._decentralized(), torch.load(self._own_file(folder), map_location="cpu", weights_only=True))
+            return
+        states = None
+        if self.process_index > 0 and self._own_file(folder).exists():
+            states = torch.load(self._own_file(folder), map_location="cpu", weights_only=True)
+        load_own([prepared.optimizer for prepared in self._decentralized()], states, ranks)
 
     def _own_file(self, folder: str | Path) -> Path:
         return Path(folder) / f"learner_{self.process_index}.pt"

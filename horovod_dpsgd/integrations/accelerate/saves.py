@@ -3,7 +3,7 @@
 A single learner has nothing to average. With several, the mean needs every rank, so `callers` finds out who saves.
 """
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from contextlib import ExitStack, contextmanager
 
 from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
@@ -38,6 +38,18 @@ class Saves:
     def _has_several_learners(self) -> bool:
         return any(each.participant.replica.counterparts.size > 1 for each in self._mean.optimizers)
 
+    def _of_learner(self, job: Learners) -> Container[int]:
+        if not self._has_several_learners:
+            return range(job.size)
+        replica = self._mean.optimizers[0].algorithm.replica
+        return replica.gradients.ranks.whereabouts.job_ranks if isinstance(replica, Replicated) else ()
+
+    def is_called_by_all(self, job: Learners, call: str) -> bool:
+        """Return whether the job is a fixed group of several ranks, and all of them make this call."""
+        if processes.is_elastic() or job.size == 1:
+            return False
+        return callers.of(job).are_all(job, callers.Call(call), self._of_learner(job), is_optional=True)
+
     def needs_mean(self, call: str, is_mean: bool = False) -> bool:
         """Return whether there are several learners, and all their ranks make this call.
 
@@ -48,9 +60,7 @@ class Saves:
             return False
         algorithm = self._mean.optimizers[0].algorithm
         job = algorithm.learners
-        replica = algorithm.replica
-        of_learner = replica.gradients.ranks.whereabouts.job_ranks if isinstance(replica, Replicated) else ()
-        if callers.of(job).are_all(job, callers.Call(call, is_mean=is_mean), of_learner):
+        if callers.of(job).are_all(job, callers.Call(call, is_mean=is_mean), self._of_learner(job)):
             return True
         if job.rank == 0 and algorithm.topology is not None and not self._mean.is_on:
             self._warn_once(ALONE, call, self.averaged_by, subject=call)

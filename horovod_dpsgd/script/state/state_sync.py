@@ -133,6 +133,15 @@ class StateSync:
         """The algorithm's step, or that of a state that this learner has just loaded."""
         return self.algorithm.step if self._loaded.step is None else self._loaded.step
 
+    @property
+    def loaded(self) -> Loaded:
+        """What this learner has loaded since the last agreement."""
+        return self._loaded
+
+    def follow_first(self, saved_by: str | None) -> None:
+        """Let the next agreement replace the loaded state by rank 0's, which `saved_by` has saved."""
+        self._loaded = self._loaded._replace(saved_by=saved_by)
+
     def state_dict(self, with_base: bool = False) -> dict[str, Any]:
         """Return the optimizer's state dict, with this learner's weights and step under `DECENTRALIZED`. No copy.
 

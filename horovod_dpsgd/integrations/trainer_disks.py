@@ -1,0 +1,61 @@
+"""Trainer's checkpoints in a fixed group whose hosts may have a disk each."""
+
+import json
+import re
+from pathlib import Path
+
+from torch import nn
+from transformers import TrainingArguments
+
+from horovod_dpsgd.integrations.disks import OF_ONE_RANK, Held
+from horovod_dpsgd.job.disks import Disks
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.parameters import checksum
+from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.pytorch.state import non_persistent_buffers
+from horovod_dpsgd.script.state.frozen_weights import is_plain
+from horovod_dpsgd.script.state.state_sync import learnt
+
+NAME = re.compile(r"checkpoint-(\d+)")
+STATE = "trainer_state.json"  # Trainer writes it last
+
+
+def held_for(resume_from_checkpoint: str | Path | bool | None, arguments: TrainingArguments) -> list[Held]:
+    """Return the checkpoints on this rank's disk that the argument of `Trainer.train` may stand for."""
+    if not resume_from_checkpoint:
+        return []
+    if resume_from_checkpoint is True:
+        folders = [path for path in Path(arguments.output_dir or "").glob("*") if NAME.fullmatch(path.name)]
+    else:
+        folders = [Path(resume_from_checkpoint)]
+    return [Held(str(folder), _step_of(folder), (folder / STATE).exists()) for folder in folders if folder.is_dir()]
+
+
+def _step_of(folder: Path) -> int:
+    match = NAME.fullmatch(folder.name)
+    if match:
+        return int(match[1])
+    return int(json.loads((folder / STATE).read_text())["global_step"]) if (folder / STATE).exists() else 0
+
+
+def save_on_every_disk(folder: Path, arguments: TrainingArguments, ranks: Learners) -> None:
+    """Turn on `save_on_each_node` if each host has its own `folder`. All hold the mean, so none is sent. Collective."""
+    disks = Disks.find(folder, ranks)
+    if not disks.is_shared and all(ranks.gather(disks.is_keeper == (arguments.local_process_index == 0))):
+        arguments.save_on_each_node = True
+
+
+def has_model(folder: str | None) -> bool:
+    """Return whether a checkpoint on this disk has more than the files of single ranks."""
+    return folder is not None and not all(OF_ONE_RANK.fullmatch(path.name) for path in Path(folder).glob("*"))
+
+
+def share_model(model: nn.Module, source: int, ranks: Learners) -> None:
+    """Give all ranks the weights and buffers of rank `source`. Only those that differ are sent. Collective."""
+    left_out = {*map(id, non_persistent_buffers(model)), *ddp.ignored(model)}
+    buffers = [buffer for buffer in model.buffers() if is_plain(buffer)]
+    tensors = {id(t): t for t in (*learnt(model), *buffers) if id(t) not in left_out}.values()
+    checksums = ranks.gather([checksum([t]) for t in tensors], "loading the best model")
+    for tensor, of_ranks in zip(tensors, zip(*checksums, strict=True), strict=True):
+        if len(set(of_ranks)) > 1:
+            ranks.broadcast_(tensor, source)

@@ -1,0 +1,204 @@
+"""A framework on two hosts with a disk each, which are replaced and reordered: frameworks_on_disks.py FOLDER NAME...
+
+A rank's working directory stands for its host's disk.
+"""
+
+import logging
+import os
+import sys
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+from torch import nn
+
+import horovod_dpsgd as dpsgd
+from horovod_dpsgd.errors import DataError
+
+torch.manual_seed(0)
+INPUTS = torch.randn(16, 4)
+
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(1)
+        self.layer = nn.Linear(4, 1)
+
+    def forward(self, x, labels):
+        return {"loss": (self.layer(x) - labels).square().mean()}
+
+
+def flat(model):
+    return torch.cat([p.detach().flatten() for p in model.parameters()])
+
+
+def move_to(run, disks):
+    """Put the two ranks on the disks with these letters."""
+    ranks.barrier()
+    disk = top / run / disks[ranks.rank]
+    disk.mkdir(parents=True, exist_ok=True)
+    os.chdir(disk)
+    said.clear()
+
+
+def check_warning(*parts):
+    assert ranks.rank or any(all(part in line for part in parts) for line in said), said
+
+
+def check_moves(train):
+    """`train(steps, resumes)` returns its first step and the final weights, and leaves the model on both disks."""
+    move_to("whole", "ab")
+    _, uninterrupted = train(4, False)
+    move_to("moves", "ab")
+    train(2, False)
+    move_to("moves", "ab")
+    first, weights = train(4, True)
+    assert first == 2 and torch.equal(weights, uninterrupted) and not any("disk" in line for line in said)
+    move_to("moves", "cb")  # the first host is out
+    assert train(6, True)[0] == 4
+    check_warning("of step 4", "(rank 0) has none")
+    move_to("moves", "ab")  # and returns
+    assert train(8, True)[0] == 6
+    check_warning("of step 6", "(rank 0) has step 4")
+    move_to("moves", "ba")
+    assert train(10, True)[0] == 8
+
+
+def check_trainer():
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+    from transformers.trainer_utils import get_last_checkpoint
+
+    from horovod_dpsgd.integrations.transformers import decentralized
+
+    kind = decentralized(Trainer, rescale_updates=False)
+    rows = [{"x": x, "labels": x[:1]} for x in INPUTS]
+
+    def train(steps, resumes, **options):
+        class First(TrainerCallback):
+            def on_train_begin(self, args, state, control, **_):
+                self.step = state.global_step
+
+        options = {"lr_scheduler_type": "constant", "per_device_train_batch_size": 4, "disable_tqdm": True} | options
+        arguments = TrainingArguments("out", max_steps=steps, save_steps=2, use_cpu=True, report_to=[], **options)
+        opposite = [row | {"labels": -9 * row["labels"]} for row in rows]
+        first = First()
+        trainer = kind(Net(), arguments, train_dataset=rows, eval_dataset=opposite, callbacks=[first])
+        trainer.train(resumes)
+        return first.step, flat(trainer.model)
+
+    with mock.patch.object(TrainingArguments, "local_process_index", 0):  # each rank is the first of its host
+        check_moves(train)
+
+    # From here on, only rank 0's disk gets the model, as up to version 0.12.0
+    move_to("parts", "ab")
+    train(2, False)
+    move_to("parts", "ab")
+    assert torch.equal(train(4, "out/checkpoint-2")[1], train(4, False)[1])
+    move_to("parts", "cb")
+    with pytest.raises(DataError, match="only a part of step 4"):
+        train(6, True)
+    move_to("parts", "ca")
+    assert train(6, os.path.isdir("out") and get_last_checkpoint("out"))[0] == 4
+
+    move_to("early", "ab")
+    _, early = train(2, False, learning_rate=0.1)
+    for only_model in (False, True):
+        move_to(f"best-{only_model}", "ab")
+        options = {"eval_strategy": "steps", "eval_steps": 2, "learning_rate": 0.1, "save_only_model": only_model}
+        torch.testing.assert_close(train(6, False, load_best_model_at_end=True, **options)[1], early)
+
+
+def check_accelerate():
+    from accelerate.state import PartialState
+    from accelerate.utils import ProjectConfiguration
+
+    from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
+
+    def train(steps, resumes, on_each_node=True):
+        project = ProjectConfiguration(save_on_each_node=on_each_node)
+        accelerator = DecentralizedAccelerator(cpu=True, project_config=project, rescale_updates=False)
+        net = Net()
+        model, optimizer = accelerator.prepare(net, torch.optim.Adam(net.parameters(), 0.1))
+        if resumes:
+            accelerator.load_state("latest")
+        first = optimizer.steps_taken
+        for step in range(first, steps):
+            x = INPUTS[step + ranks.rank]
+            accelerator.backward(model(x, x[:1])["loss"])
+            optimizer.step()
+            optimizer.zero_grad()
+        with mock.patch.object(PartialState, "is_local_main_process", True):  # each rank is the first of its host
+            accelerator.save_state("latest")
+        accelerator.free_memory()
+        return first, flat(net)
+
+    check_moves(train)
+    move_to("parts", "ab")
+    train(2, False, on_each_node=False)
+    move_to("parts", "ab")
+    assert torch.equal(train(4, True, on_each_node=False)[1], train(4, False, on_each_node=False)[1])
+    move_to("parts", "cb")
+    with pytest.raises(DataError, match="only a part of step 4"):
+        train(6, True, on_each_node=False)
+    move_to("parts", "ca")
+    assert train(6, True, on_each_node=False)[0] == 4
+
+
+def check_lightning():
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
+    from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = Net()
+
+        def on_train_start(self):
+            self.first = self.global_step
+
+        def training_step(self, x):
+            return self.net(x, x[:, :1])["loss"]
+
+        test_step = training_step
+
+        def configure_optimizers(self):
+            return torch.optim.Adam(self.parameters(), 0.1)
+
+    loader = torch.utils.data.DataLoader(INPUTS, 4)
+
+    def make(steps):
+        quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
+        strategy = DecentralizedStrategy(rescale_updates=False)
+        saver = ModelCheckpoint(save_last=True)
+        saver.dirpath = "/proc/self/cwd/out"  # all ranks use rank 0's absolute path, and would resolve this one
+        return lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=steps // 2, callbacks=saver, **quiet)
+
+    def train(steps, resumes):
+        module = Module()
+        make(steps).fit(module, loader, ckpt_path="last" if resumes else None)
+        return module.first, flat(module)
+
+    check_moves(train)
+    move_to("best", "ab")
+    trainer = make(2)
+    trained = Module()
+    trainer.fit(trained, loader)
+    if ranks.rank == 1:
+        Path(trainer.checkpoint_callback.best_model_path).unlink()
+    tested = Module()
+    trainer.test(tested, loader, ckpt_path="best", verbose=False)
+    torch.testing.assert_close(flat(tested), flat(trained))
+
+
+ranks = dpsgd.init()
+said = []
+handler = logging.Handler()
+handler.emit = lambda record: said.append(record.getMessage())
+logging.getLogger("horovod_dpsgd").addHandler(handler)
+for name in sys.argv[2:]:
+    top = Path(sys.argv[1], name)
+    globals()[f"check_{name}"]()
