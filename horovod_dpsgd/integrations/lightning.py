@@ -269,7 +269,8 @@ class DecentralizedStrategy(DDPStrategy):
     def load_checkpoint(self, checkpoint_path: str | Path, weights_only: bool | None = None) -> dict[str, Any]:
         self._resumed_from = checkpoint_path
         options = {} if weights_only is None else {"weights_only": weights_only}  # Lightning 2.5 does not know it
-        load = functools.partial(super().load_checkpoint, **options)
+        load_from: Callable[..., dict[str, Any]] = super().load_checkpoint
+        load = functools.partial(load_from, **options)
         return self._load_from_any_disk(checkpoint_path, load) if self._is_resuming else load(checkpoint_path)
 
     def _load_from_any_disk(self, path: str | Path, load: Callable[[str | Path], dict[str, Any]]) -> dict[str, Any]:
@@ -283,7 +284,7 @@ class DecentralizedStrategy(DDPStrategy):
             own = []
         held = ranks.gather(own, disks.WHAT)
         if self.lightning_module.trainer.state.fn != "fit":  # the best is not the newest
-            first = next(filter(None, held), [])
+            first: list[disks.Held] = next(filter(None, held), [])
             held = [of_rank if of_rank and of_rank[0].step == first[0].step else [] for of_rank in held]
         found = disks.newest(held, ranks)
         if found is None:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, Protocol, cast
 
 import torch
 from torch import nn
@@ -27,7 +27,6 @@ from horovod_dpsgd.pytorch.state import with_versions
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checkpoints.disks import GroupFolder
 from horovod_dpsgd.script.checkpoints.folder import TEMPORARY, CheckpointFolder
-from horovod_dpsgd.script.elastic.run import ElasticRun
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
@@ -37,6 +36,14 @@ log = logging.getLogger(__name__)
 WRITE_WAIT = 0.1  # seconds in each step for which a learner that got a signal waits for its disk
 
 Save = Callable[[dict[str, Any], int], Path | None]  # a method of `CheckpointFolder`
+
+
+class _ElasticRun(Protocol):
+    """What `ElasticRun`, which is in a higher layer, adds for checkpoints."""
+
+    def read_checkpoint(self, read: Callable[[], Any]) -> Any: ...
+
+    def first_checkpoint(self) -> dict[str, Any] | None: ...
 
 
 def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callable[[], object]) -> bool | None:
@@ -159,8 +166,8 @@ class Checkpoint:
             self._folder.prove()
             return self._folder.load(run.progress.batches)
 
-        if isinstance(run, ElasticRun):
-            return run.read_checkpoint(read_own)
+        if is_elastic:
+            return cast(_ElasticRun, run).read_checkpoint(read_own)
         self._group = GroupFolder(self._folder, learners, learner, learners.rank == 0 or run.local_checkpoints)
         return self._group.load(run.progress.batches)
 
@@ -265,7 +272,7 @@ class Checkpoint:
 
     def _write_elastic(self, in_background: bool) -> bool | None:
         """Write the mean, and return what `write_once` does. Learners come and go, so each save finds its writers."""
-        run = cast(ElasticRun, self._run)
+        run = self._run
         learners = cast(ElasticLearners, self._learners)
 
         def write() -> bool:
@@ -274,7 +281,7 @@ class Checkpoint:
             return self._start_writing(self._folder.save, in_background)
 
         self._left_to_other = run.progress.batches
-        is_saved = write_once(learners, partial(self._take_snapshot, run.first_checkpoint), write)
+        is_saved = write_once(learners, partial(self._take_snapshot, cast(_ElasticRun, run).first_checkpoint), write)
         if is_saved and run.can_save():
             is_writer = learners.leader.call(lambda _: bool(self._left_to_other) and self._claim())
             if is_writer and self._take_snapshot(run.own_checkpoint):

@@ -167,7 +167,7 @@ class GroupFolder:
         ranks = self._ranks
         source = source_of[ranks.rank]
         state = self._state if source == ranks.rank else None
-        offered = self._state if ranks.rank in source_of else None
+        offered: Any = self._state if ranks.rank in source_of else None
         self._state = None
         if state is None and self._keeper_of[source] == self._keeper_of[ranks.rank]:
             state = self._folder.read_again(found[source].names)
