@@ -121,7 +121,7 @@ def check_history(seed):
         )
         said.clear()
         ranks.barrier()
-        if not newest and before:  # all are damaged, which test_checkpoint_folder.py covers
+        if not newest and any(path.suffix == ".pt" for path in before):  # all are damaged: no start is allowed
             return
         first, failure = train(own, steps, is_local, is_killed, is_full=own == full)
 
