@@ -5,6 +5,8 @@ import inspect
 import re
 from pathlib import Path
 
+from torch import nn
+
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.training.storage.earlier_code import PACKAGE
 
@@ -29,6 +31,18 @@ def import_code(module: str, *names: str) -> str:
     """Return the lines of `Task.loading_code` that import these names from the copy of a module."""
     copy = f"{PACKAGE}.{module.rpartition('.')[2]}"
     return f"{FORGET_OTHER_COPIES}sys.path.insert(0, folder)\nfrom {copy} import {', '.join(names)}"
+
+
+def loading_lines(model: nn.Module, weights: str = "state_dict") -> str:
+    """Return the lines of `Task.loading_code` that load `weights`, an expression, into `model`."""
+    classes = {each for module in model.modules() for each in type(module).__mro__}
+    if not any("_version" in vars(each) and not each.__module__.startswith("torch.") for each in classes):
+        return f"model.load_state_dict({weights})"
+    return (
+        f"import collections\nweights = collections.OrderedDict({weights})\n"
+        "weights._metadata = model.state_dict()._metadata  # this network reads its version there\n"
+        "model.load_state_dict(weights)"
+    )
 
 
 def call_code(function: str, /, *arguments: object, **keywords: object) -> str:

@@ -22,6 +22,7 @@ from benchmarks.common.user_code import UserCode
 from benchmarks.common.user_files import MAX_COPIED_BYTES
 from benchmarks.common.user_imports import Way
 from horovod_dpsgd.errors import RecipeError
+from horovod_dpsgd.pytorch.state import with_metadata
 from horovod_dpsgd.system.files import write_json, write_whole
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.training import Recipe
@@ -96,6 +97,7 @@ class OwnNetwork:
 
         # What the first `build` finds out
         self._arguments: dict[str, Any] = self._candidates[0]
+        self._loading_lines = ""
         self._container = ""  # the type of an output that holds more than the logits
         self._targets = ""  # the parameter of `forward` without which some logits are missing
         self._spare_logits = 0  # beyond those that the data need, as a padded vocabulary has
@@ -177,7 +179,8 @@ class OwnNetwork:
         self._check_output(model.to(self._device).eval())  # this also gives lazy modules their shapes
         buffers = {name: buffer.clone() for name, buffer in model.named_buffers()}
         self._check_output(model.train())  # some networks add auxiliary outputs in training
-        model.load_state_dict(buffers, strict=False)
+        model.load_state_dict(with_metadata(buffers, model.state_dict()), strict=False)
+        self._loading_lines = network_source.loading_lines(model)
         return model
 
     def _check_output(self, model: nn.Module) -> None:
@@ -314,7 +317,7 @@ class OwnNetwork:
             f"copies = Copies(folder + '/{SOURCES}', roots={roots!r}, names={sorted(files.names)!r})",
             f"{building}\n    make_network = {module}.{self._code.name}",
             f"{building}\n    model = {call_code('make_network', **self._arguments)}",
-            "model.load_state_dict(state_dict)",
+            self._loading_lines,
         ]
         if self._container or self._targets or self._spare_logits:
             lines.append("outputs = copies.script('../network_outputs.py')")

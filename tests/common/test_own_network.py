@@ -61,7 +61,7 @@ def built(model="net.py:Net"):
 def exported(own, model, folder="exported"):
     """Returns the model that the loading code defines."""
     own.save_sources(Path(folder))
-    variables = {"folder": str(Path(folder).absolute()), "state_dict": model.state_dict()}
+    variables = {"folder": str(Path(folder).absolute()), "state_dict": dict(model.state_dict())}
     exec(own.loading_code(), variables)
     return variables["model"].eval()
 
@@ -494,3 +494,24 @@ def test_each_export_has_the_code_under_which_its_weights_were_saved(learners, c
         shutil.rmtree(f"run/checkpoints/step-0000000{step}")
     train(learners, -3, max_steps=4, lr=1e-9)
     assert [exported_factor(2), exported_factor(4)] == [1, -3]
+
+
+READS_ITS_VERSION = """
+import torch
+class Net(torch.nn.Linear):
+    _version = 2
+    def __init__(self):
+        super().__init__(784, 10)
+    def forward(self, images):
+        return super().forward(images.flatten(1))
+    def _load_from_state_dict(self, state, prefix, metadata, *arguments):
+        assert metadata.get("version") == 2
+        super()._load_from_state_dict(state, prefix, metadata, *arguments)
+"""
+
+
+def test_a_network_that_reads_its_version_is_built_and_exported(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("versioned.py").write_text(READS_ITS_VERSION)
+    own, model = built("versioned.py:Net")
+    assert torch.equal(exported(own, model)(IMAGES), model(IMAGES))

@@ -100,6 +100,7 @@ ROWS = [
     slow_row("CIFAR, pooled", cifar, 16, pretrained=False),
     slow_row("CIFAR, enlarged, LoRA", cifar, 48, pretrained=True),
     slow_row("torchvision, transform_input", of_torchvision, "googlenet", {"pretrained": True}, init_weights=False),
+    slow_row("torchvision, reads its version", of_torchvision, "mnasnet0_5", {"pretrained": True}),
     slow_row("torchvision, LoRA, Swin", of_torchvision, "swin_t", LORA),
     slow_row("published timm", published, {"pretrained": True}, by_timm=True),
     slow_row("published timm, LoRA", published, LORA),

@@ -183,7 +183,8 @@ def loading_code(spec: Spec, model: Any, single_file: bool) -> str:
         if not single_file:
             return f"{base}\nimport peft\nmodel = peft.PeftModel.from_pretrained(model, folder)"
         adapting = "import peft\nmodel = peft.get_peft_model(model, peft.LoraConfig.from_pretrained(folder))"
-        return f"{base}\n{adapting}\nmodel.load_state_dict(model.state_dict() | state_dict)"
+        loading = network_source.loading_lines(model, "model.state_dict() | state_dict")
+        return f"{base}\n{adapting}\n{loading}"
     if is_timm and not single_file:
         return 'import timm\nmodel = timm.create_model(f"local-dir:{folder}", pretrained=True)'
     if is_timm:
@@ -194,7 +195,7 @@ def loading_code(spec: Spec, model: Any, single_file: bool) -> str:
         code += f"\nmodel = {call_code(function.__name__, *first, spec.shape, **spec.options)}"
     else:
         code = imagenet.code(spec, model)
-    return f"{code}\nmodel.load_state_dict(state_dict)"
+    return f"{code}\n{network_source.loading_lines(model)}"
 
 
 def called(name: str, image_size: int, pretrained: bool = False) -> str:

@@ -15,6 +15,7 @@ from benchmarks.paper.landscape.objective import Objective
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.hardware import use_device
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.state import with_metadata
 from horovod_dpsgd.system.files import sha256
 from horovod_dpsgd.training import Batch, Recipe, Task
 from horovod_dpsgd.training.config import recipe_file
@@ -103,7 +104,8 @@ class Landscape:
 
     def _load(self, weights: dict[str, Tensor]) -> None:
         frozen = {name: p for name, p in self.model.named_parameters(remove_duplicate=False) if not p.requires_grad}
-        self.model.load_state_dict(frozen | weights)  # a LoRA run's checkpoints may lack its base
+        whole = frozen | weights  # a LoRA run's checkpoints may lack its base
+        self.model.load_state_dict(with_metadata(whole, self.model.state_dict()))
 
     def state(self, saved: Checkpoint) -> list[Tensor]:
         """Return the weights, followed by the BatchNorm statistics."""

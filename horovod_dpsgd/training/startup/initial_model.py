@@ -11,6 +11,7 @@ from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import fsdp
 from horovod_dpsgd.pytorch.dtensor import local, part_of
+from horovod_dpsgd.pytorch.state import with_metadata
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.from_recipe import gathered_dtype
@@ -102,7 +103,7 @@ def _load_earlier_run(model: nn.Module, task: Task, place: Path) -> None:
             if vacated:  # a class that was renamed in place keeps its row
                 weights[name][vacated] = own[name][vacated].to(weights[name])
             weights[name][list(rows)] = saved.weights[name][list(rows.values())].to(weights[name])
-    model.load_state_dict(weights)
+    model.load_state_dict(with_metadata(weights, model.state_dict()))
     say(f"initial weights from {place}: {saved.origin}")
     if has_other_classes and rows:
         say(f"that run had {len(rows)} of these {task.classes} classes: their outputs were matched by name")
