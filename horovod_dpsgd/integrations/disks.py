@@ -12,14 +12,12 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-import torch
-
 from horovod_dpsgd.errors import DataError, MachineError
+from horovod_dpsgd.job.disks import broadcast_file
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.script.warnings import log
 
 OF_ONE_RANK = re.compile(r"(learner|rng_state|random_states|token_count)_\d+\.\w+")
-PIECE = 2**26  # bytes of a file that are in memory at once
 TEMPORARY = "horovod_dpsgd-"  # begins the names of the copies
 WHAT = "finding the newest checkpoint"
 
@@ -116,16 +114,8 @@ def _send(path: Path, source: int, folder: Path | None, ranks: Learners) -> None
     """Copy the file or folder `path` of rank `source` into `folder`, on the ranks that name one. Collective."""
     is_source = ranks.rank == source
     files = filter(Path.is_file, [path, *path.rglob("*")] if is_source else [])
-    sizes = ranks.broadcast({file.relative_to(path.parent): file.stat().st_size for file in files}, source)
-    for name, size in sizes.items():
-        for start in range(0, max(size, 1), PIECE):
-            piece = bytearray(min(PIECE, size - start))
-            if is_source:
-                with (path.parent / name).open("rb") as file:
-                    file.seek(start)
-                    file.readinto(piece)
-            if piece:
-                ranks.broadcast_(torch.frombuffer(piece, dtype=torch.uint8), source)
+    for name in ranks.broadcast([file.relative_to(path.parent) for file in files], source):
+        for piece in broadcast_file(path.parent / name, source, ranks):
             ranks.all_or_none(partial(_append, piece, folder and folder / name), WHAT)
 
 

@@ -1,4 +1,4 @@
-"""Find out which ranks of a fixed group see the same folder.
+"""Find out which ranks of a fixed group see the same folder, and send files to those that do not.
 
 Hosts without a shared file system have one folder each, under the same path. Here each such folder is called a disk.
 """
@@ -10,11 +10,13 @@ import os
 import secrets
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
+
+import torch
 
 from horovod_dpsgd.errors import MachineError, RecipeError
 from horovod_dpsgd.job.learners import Learners
@@ -23,6 +25,7 @@ from horovod_dpsgd.system import mounts
 log = logging.getLogger(__name__)
 
 CACHE_SECONDS = 10.0  # for which a network file system may hide a file that another host has created
+PIECE_BYTES = 2**26  # of a file that are in memory at once
 SCHEDULER_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
 
 Result = TypeVar("Result")
@@ -128,6 +131,21 @@ def warn_if_lost_at_requeue(folder: Path, learners: Learners) -> None:
             folder,
             ", ".join(dict.fromkeys(learners.hosts)),
         )
+
+
+def broadcast_file(path: Path, source: int, learners: Learners) -> Iterator[bytearray]:
+    """Yield the file of rank `source` on all ranks, in at least one piece. Collective: each must take all pieces."""
+    is_source = learners.rank == source
+    size = learners.broadcast(path.stat().st_size if is_source else None, source)
+    for start in range(0, max(size, 1), PIECE_BYTES):
+        piece = bytearray(min(PIECE_BYTES, size - start))
+        if is_source:
+            with path.open("rb") as file:
+                file.seek(start)
+                file.readinto(piece)
+        if piece:
+            learners.broadcast_(torch.frombuffer(piece, dtype=torch.uint8), source)
+        yield piece
 
 
 def _who_sees(path: Path, learners: Learners) -> list[bool]:

@@ -11,6 +11,7 @@ import os
 import pickle
 import socket
 from collections import deque
+from collections.abc import Iterable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypedDict, cast
@@ -157,13 +158,13 @@ class BestModel:
             _warn_unsaved(f"the best model, of step {state['record']['step']},", error)
 
 
-def take_copy(run: Path, content: bytes | bytearray) -> None:
+def take_copy(run: Path, pieces: Iterable[bytearray]) -> None:
     """Store the file that another disk has."""
     path = place(run)
     try:
         path.parent.mkdir(exist_ok=True)
         with atomic_file(path) as file:
-            file.write(content)
+            file.writelines(pieces)
     except OSError as error:
         _warn_unsaved("the best model", error)
 

@@ -10,9 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-import torch
-
-from horovod_dpsgd.job.disks import Disks
+from horovod_dpsgd.job.disks import Disks, broadcast_file
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.training.storage import best_model, frozen_base, run_folder, user_files
@@ -21,7 +19,6 @@ from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG, INTERRUPTED, METRICS, RESULT
 
 WEIGHTS = (".pt", ".bin", ".safetensors")  # such as a best model. No resume needs them
-CHUNK_BYTES = 2**26  # a broadcast copies what it sends
 
 Files = dict[Path, bytes]
 
@@ -143,18 +140,9 @@ def _share_best_model(folder: Path, disks: Disks) -> None:
     involved = [source, *receivers]
     group = learners.among(involved if learners.rank in involved else [learners.rank])
     if learners.rank in involved:
-        content = _broadcast_file(best_model.place(folder), group)
+        pieces = broadcast_file(best_model.place(folder), 0, group)
         if learners.rank != source:
-            best_model.take_copy(folder, content)
+            best_model.take_copy(folder, pieces)
+        for _ in pieces:  # the source sends them, and a disk that has failed must not leave it waiting
+            pass
     learners.barrier("copying the best model")
-
-
-def _broadcast_file(path: Path, group: Learners) -> bytearray:
-    """Return the content of the first rank's file on all ranks of a group. Collective."""
-    content = bytearray(group.broadcast(path.stat().st_size if group.rank == 0 else None))
-    if group.rank == 0:
-        with path.open("rb") as file:
-            file.readinto(content)
-    for chunk in torch.frombuffer(content, dtype=torch.uint8).split(CHUNK_BYTES):
-        group.broadcast_(chunk)
-    return content
