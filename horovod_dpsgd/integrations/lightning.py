@@ -30,7 +30,7 @@ from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.integrations import disks, process_group, warn_if_older
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own
-from horovod_dpsgd.job.disks import Disks
+from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.pytorch import scaler
 from horovod_dpsgd.script.mean import Weights
@@ -239,6 +239,7 @@ class DecentralizedStrategy(DDPStrategy):
             try:
                 if self.world_size > 1 and "://" not in folder:  # all hosts see the same remote storage
                     self._is_keeper_of[folder] = Disks.find(Path(folder), dpsgd.init()).is_keeper
+                    warn_if_lost_at_requeue(Path(folder), dpsgd.init())
             except RecipeError as error:
                 if self.is_global_zero:
                     log.warning("%s. Only the disk of rank 0 gets the model", error)

@@ -8,7 +8,7 @@ from torch import nn
 from transformers import TrainingArguments
 
 from horovod_dpsgd.integrations.disks import OF_ONE_RANK, Held
-from horovod_dpsgd.job.disks import Disks
+from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch import ddp
@@ -41,6 +41,7 @@ def _step_of(folder: Path) -> int:
 def save_on_every_disk(folder: Path, arguments: TrainingArguments, ranks: Learners) -> None:
     """Turn on `save_on_each_node` if each host has its own `folder`. All hold the mean, so none is sent. Collective."""
     disks = Disks.find(folder, ranks)
+    warn_if_lost_at_requeue(folder, ranks)
     if not disks.is_shared and all(ranks.gather(disks.is_keeper == (arguments.local_process_index == 0))):
         arguments.save_on_each_node = True
 
