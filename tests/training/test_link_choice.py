@@ -34,6 +34,7 @@ def run_on(monkeypatch, tmp_path):
         algorithm = mock.Mock(counterparts=Placement(0, node_of[::ranks], ()))
         algorithm.part.numel = WEIGHTS // ranks
         state = SimpleNamespace(recipe=recipe, learners=job, folder=tmp_path, task=mock.Mock(), log=mock.Mock())
+        state.disks = SimpleNamespace(is_keeper=True)
         return state, algorithm
 
     return run

@@ -177,8 +177,15 @@ FOUND_BEFORE_THE_LEARNERS_START = {
     "a topology for ssgd": (["--algo", "ssgd", "--topology", "ring"], "--topology applies to dpsgd and adpsgd"),
     "another resume": (["--resume", "never", "--output", "x"], "invalid choice: 'never'"),
     "keep fewer than none": (["--keep", "-1"], "keep: "),
-    "resume of nothing": (["--resume", "--output", "/no/such/folder"], "/no/such/folder/config.yaml"),
 }
+
+
+def test_a_resume_of_nothing_is_one_line_and_status_2(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "argv", ["train.py", "--resume", "--output", "/no/such/folder"])
+    with pytest.raises(SystemExit, match="2"):
+        training.main("", {"mnist": None}, RECIPE.parent, "mnist")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert "/no/such/folder/config.yaml" in line
 
 
 @pytest.mark.parametrize("case", FOUND_BEFORE_THE_LEARNERS_START)
