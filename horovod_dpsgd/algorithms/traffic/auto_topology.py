@@ -29,7 +29,7 @@ _warn_once = Once(log.warning)
 
 COMPRESSION = 4.0  # with a learner on each rank
 HOST_COMPRESSION = 16.0  # with each host as one learner, on a link that has not been measured
-DOUBLING_FROM_HOSTS = 3  # where it saves steps: see results/time-to-loss
+DOUBLING_FROM_HOSTS = 3  # it saves steps at a mild compression: see results/time-to-loss
 MIN_WEIGHTS = 1_000_000  # a smaller model loses more by the second wait inside a host than it gains by fewer bytes
 STEPS_OF_TRAFFIC = 64  # enough to average over a random topology
 HEADER_ALLOWANCE = 1.05  # for what a transport adds to the weights
