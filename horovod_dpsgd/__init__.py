@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
     from horovod_dpsgd.topology import Topology
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 __all__ = ["DecentralizedOptimizer", "Topology", "init", "local_rank", "local_size", "rank", "size"]
 sys.meta_path.insert(0, moved.OldNames())
 __getattr__ = lazily.importer(__name__, {"DecentralizedOptimizer": "script.optimizer", "Topology": "topology"})
