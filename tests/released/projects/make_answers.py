@@ -13,7 +13,14 @@ from conftest import session_resources
 from released import jobs
 from released.projects.projects import ANSWERS, PROJECTS, answer
 
-RELEASES = {"0.8.0": "2c67bcd3", "0.9.0": "4610f233", "0.10.0": "62e27f14", "0.11.0": "1148fa69", "0.12.0": "f5ca8f54"}
+RELEASES = {
+    "0.8.0": "2c67bcd3",
+    "0.9.0": "4610f233",
+    "0.10.0": "62e27f14",
+    "0.11.0": "1148fa69",
+    "0.12.0": "f5ca8f54",
+    "0.13.0": "268eb48f",
+}
 
 
 def main() -> None:
