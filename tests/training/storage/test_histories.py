@@ -5,6 +5,7 @@ from its files, and not from its manifests.
 """
 
 import errno
+import json
 import os
 import random
 import re
@@ -172,6 +173,22 @@ def test_a_part_is_not_given_up_for_a_checkpoint_of_other_hosts_of_the_same_name
         run_job(["host1", "host2"], start)
     assert start.is_refused
     assert start.said.startswith("host1 has step 20, host2 has step 10.")
+
+
+def test_a_run_of_format_22_resumes_after_a_kill_in_a_save_and_after_an_outage(tmp_path):
+    def resume(hosts, **keys):
+        start = Start([tmp_path / host for host in hosts], keep=2, full={}, **keys)
+        run_job(hosts, start)
+        return start.resumed
+
+    resume(["host1", "host2"], may_average=False, saves=2, dies_last=tmp_path / "host2")
+    for path in tmp_path.glob("*/step-*/manifest.json"):
+        keys = json.loads(path.read_text()) | {"format": 22}
+        del keys["lineage"], keys["unsaved"]
+        path.write_text(json.dumps(keys))
+    assert resume(["host1", "host2"], may_average=False, saves=0) == 10
+    assert resume(["host2"], may_average=True, saves=3) == 10
+    assert resume(["host1", "host2"], may_average=True, saves=0) == 40
 
 
 def test_a_folder_is_proved_and_left_as_it_was(tmp_path):

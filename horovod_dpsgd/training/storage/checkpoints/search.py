@@ -91,7 +91,7 @@ def find(folder: Path, disks: Disks, say: Say, may_average: bool = False) -> Man
         return newest
     # Saves that have failed on a disk may have gone on for days
     before = None if newest.unsaved else next(usable, None)
-    if before and before.is_complete and (before.lineage, before.disks) == (newest.lineage, newest.disks):
+    if before and before.is_complete and (before.lineage.branch, before.disks) == (newest.lineage.branch, newest.disks):
         say(f"checkpoint {newest.folder} is skipped: {missing}")
         return before
     advice = "" if newest.unsaved else "To resume exactly, copy the run folder of each host to its replacement. "
