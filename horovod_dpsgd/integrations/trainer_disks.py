@@ -2,9 +2,11 @@
 
 import json
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
-from torch import nn
+from torch import Tensor, nn
 from transformers import TrainingArguments
 
 from horovod_dpsgd.integrations.disks import OF_ONE_RANK, Held
@@ -18,6 +20,7 @@ from horovod_dpsgd.script.state.state_sync import learnt
 
 NAME = re.compile(r"checkpoint-(\d+)")
 STATE = "trainer_state.json"  # Trainer writes it last
+LOADING_BEST = "loading the best model"
 
 
 def held_for(resume_from_checkpoint: str | Path | bool | None, arguments: TrainingArguments) -> list[Held]:
@@ -51,12 +54,26 @@ def has_model(folder: str | None) -> bool:
     return folder is not None and not all(OF_ONE_RANK.fullmatch(path.name) for path in Path(folder).glob("*"))
 
 
-def share_model(model: nn.Module, source: int, ranks: Learners) -> None:
-    """Give all ranks the weights and buffers of rank `source`. Only those that differ are sent. Collective."""
+@contextmanager
+def sharing_changes(model: nn.Module, source: int, ranks: Learners) -> Iterator[None]:
+    """Give all ranks those tensors of rank `source` that the block changes, if they then differ. Collective.
+
+    The others are still to be averaged, such as the BatchNorm statistics that an adapter's file lacks.
+    """
+    earlier = _saved_tensors(model)  # kept, so that no new tensor gets the id of one of them
+    before = {id(t): checksum([t]) for t in earlier}
+    yield
+    tensors = _saved_tensors(model)
+    after = [checksum([t]) for t in tensors]
+    changed = [before.get(id(t)) != own for t, own in zip(tensors, after, strict=True)]
+    checksums = zip(*ranks.gather(after, LOADING_BEST), strict=True)
+    changes = zip(*ranks.gather(changed, LOADING_BEST), strict=True)
+    for tensor, of_ranks, has_changed in zip(tensors, checksums, changes, strict=True):
+        if any(has_changed) and len(set(of_ranks)) > 1:
+            ranks.broadcast_(tensor, source)
+
+
+def _saved_tensors(model: nn.Module) -> list[Tensor]:
     left_out = {*map(id, non_persistent_buffers(model)), *ddp.ignored(model)}
     buffers = [buffer for buffer in model.buffers() if is_plain(buffer)]
-    tensors = {id(t): t for t in (*learnt(model), *buffers) if id(t) not in left_out}.values()
-    checksums = ranks.gather([checksum([t]) for t in tensors], "loading the best model")
-    for tensor, of_ranks in zip(tensors, zip(*checksums, strict=True), strict=True):
-        if len(set(of_ranks)) > 1:
-            ranks.broadcast_(tensor, source)
+    return list({id(t): t for t in (*learnt(model), *buffers) if id(t) not in left_out}.values())

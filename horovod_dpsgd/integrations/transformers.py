@@ -200,11 +200,13 @@ class _Decentralized(Trainer):
         if ranks is None:
             super()._load_best_model()
             return
-        have_it = ranks.gather(trainer_disks.has_model(self.state.best_model_checkpoint), "loading the best model")
-        if have_it[ranks.rank] or not any(have_it):  # then Trainer warns
-            super()._load_best_model()
+        have_it = ranks.gather(trainer_disks.has_model(self.state.best_model_checkpoint), trainer_disks.LOADING_BEST)
         if any(have_it):
-            trainer_disks.share_model(cast("torch.nn.Module", self.model), have_it.index(True), ranks)
+            with trainer_disks.sharing_changes(cast("torch.nn.Module", self.model), have_it.index(True), ranks):
+                if have_it[ranks.rank]:
+                    super()._load_best_model()
+        else:
+            super()._load_best_model()  # which warns
         if self.args.should_save and self.args.save_total_limit == 1 and not have_it[ranks.rank]:
             self.state.best_model_checkpoint = None  # or Trainer would delete all others on this disk, and then fail
 

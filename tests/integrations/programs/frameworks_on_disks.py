@@ -7,6 +7,7 @@ import logging
 import os
 import sys
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -75,7 +76,7 @@ def check_trainer():
     kind = decentralized(Trainer, rescale_updates=False)
     rows = [{"x": x, "labels": x[:1]} for x in INPUTS]
 
-    def train(steps, resumes, **options):
+    def train(steps, resumes, model=None, kind=kind, **options):
         class First(TrainerCallback):
             def on_train_begin(self, args, state, control, **_):
                 self.step = state.global_step
@@ -84,7 +85,7 @@ def check_trainer():
         arguments = TrainingArguments("out", max_steps=steps, save_steps=2, use_cpu=True, report_to=[], **options)
         opposite = [row | {"labels": -9 * row["labels"]} for row in rows]
         first = First()
-        trainer = kind(Net(), arguments, train_dataset=rows, eval_dataset=opposite, callbacks=[first])
+        trainer = kind(model or Net(), arguments, train_dataset=rows, eval_dataset=opposite, callbacks=[first])
         trainer.train(resumes)
         return first.step, flat(trainer.model)
 
@@ -108,6 +109,29 @@ def check_trainer():
         move_to(f"best-{only_model}", "ab")
         options = {"eval_strategy": "steps", "eval_steps": 2, "learning_rate": 0.1, "save_only_model": only_model}
         torch.testing.assert_close(train(6, False, load_best_model_at_end=True, **options)[1], early)
+
+    class Adapted(Net):
+        """Like a model with LoRA, it has statistics that its file lacks."""
+
+        _keys_to_ignore_on_save = None  # Trainer reads it if keys are missing
+
+        def __init__(self) -> None:
+            super().__init__()
+            self.norm = nn.BatchNorm1d(4)
+
+        def forward(self, x: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+            return super().forward(self.norm(x), labels)
+
+        def state_dict(self, **options: Any) -> dict[str, torch.Tensor]:
+            return {name: t for name, t in super().state_dict(**options).items() if "running" not in name}
+
+    statistics = []
+    for loads_best in (False, True):
+        move_to(f"adapted-{loads_best}", "aa")
+        model = Adapted()
+        train(2, False, model, eval_strategy="steps", eval_steps=2, load_best_model_at_end=loads_best)
+        statistics.append(model.norm.running_mean)
+    torch.testing.assert_close(*statistics)
 
 
 def check_accelerate():
