@@ -58,7 +58,11 @@ def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]
     process_group.imitate_torchrun()
     _pass_on_timeouts()
     callers.start()  # one rank alone may create a trainer
-    bases = (_Decentralized, ElasticTrainer, trainer) if processes.is_elastic() else (_Decentralized, trainer)
+    bases: tuple[type, ...] = (_Decentralized, trainer, _FromAnyDisk)
+    if processes.is_elastic():
+        bases = (_Decentralized, ElasticTrainer, trainer)
+    elif trainer is Trainer:
+        bases = (_Decentralized, _FromAnyDisk)
     return cast("type[AnyTrainer]", type(f"Decentralized{trainer.__name__}", bases, {"dpsgd_options": options}))
 
 
@@ -114,6 +118,22 @@ def _at_least_one(num_items: Any) -> Any:
     return 1 if num_items == 0 else num_items
 
 
+class _FromAnyDisk(Trainer):
+    """Comes directly before Trainer, because the `train` of a subclass may have other arguments and defaults."""
+
+    _resuming: ExitStack
+
+    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+        """A script that looks for a checkpoint itself gets another answer on each disk, so all ranks always ask."""
+        ranks = _fixed_group()
+        if ranks is None:
+            return super().train(resume_from_checkpoint, *args, **kwargs)
+        held = trainer_disks.held_for(resume_from_checkpoint, self.args)
+        with self._resuming:
+            newest = self._resuming.enter_context(newest_folder(held, ranks))
+            return super().train(newest or resume_from_checkpoint, *args, **kwargs)
+
+
 class _Decentralized(Trainer):
     """A mixin that overrides a trainer's methods. Those that evaluate are collective."""
 
@@ -166,18 +186,12 @@ class _Decentralized(Trainer):
             tr_loss.fill_(losses / (weights or 1))
         super()._maybe_log_save_evaluate(tr_loss, *args, **kwargs)
 
-    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train, then end DPSGD: the model holds the mean of the learners, or the best checkpoint."""
         self._token_weights = TokenWeights()
         self.callback_handler.callbacks.insert(0, _MeanAtTheEnd(self.accelerator.mean))
         try:
-            with self._resuming:
-                checkpoint = self._newest_of_all_disks(resume_from_checkpoint)
-                if args:
-                    args = (checkpoint, *args)
-                elif checkpoint is not None:  # a subclass may take no such argument
-                    kwargs["resume_from_checkpoint"] = checkpoint
-                output = super().train(*args, **kwargs)
+            output = super().train(*args, **kwargs)
         finally:
             self.remove_callback(_MeanAtTheEnd)
             self.accelerator.mean.turn_off()
@@ -185,14 +199,6 @@ class _Decentralized(Trainer):
         self.model_wrapped = cast("torch.nn.Module", self.model)  # likewise
         self.accelerator._end_dpsgd()
         return output
-
-    def _newest_of_all_disks(self, resume_from_checkpoint: Any) -> Any:
-        """A script that looks for a checkpoint itself gets another answer on each disk, so all ranks always ask."""
-        ranks = _fixed_group()
-        if ranks is None:
-            return resume_from_checkpoint
-        held = trainer_disks.held_for(resume_from_checkpoint, self.args)
-        return self._resuming.enter_context(newest_folder(held, ranks)) or resume_from_checkpoint
 
     def _load_best_model(self) -> None:
         self.accelerator.mean.leave_training_weights()  # or the optimizer's next `eval()` would change the best weights

@@ -103,6 +103,15 @@ def check_trainer():
     move_to("parts", "ca")
     assert train(6, os.path.isdir("out") and get_last_checkpoint("out"))[0] == 4
 
+    class Staged(Trainer):
+        def train(self, stage: int) -> Any:
+            return super().train(resume_from_checkpoint=stage > 1)
+
+    staged = decentralized(Staged, rescale_updates=False)
+    move_to("stages", "ab")
+    train(2, 1, kind=staged)
+    assert train(4, 2, kind=staged)[0] == 2
+
     move_to("early", "ab")
     _, early = train(2, False, learning_rate=0.1)
     for only_model in (False, True):
