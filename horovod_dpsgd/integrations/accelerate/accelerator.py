@@ -3,7 +3,7 @@
 import copy
 import inspect
 from collections.abc import Callable, Mapping, Sized
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -21,12 +21,11 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.accelerate import callers, unprepared
-from horovod_dpsgd.integrations.accelerate.folders import held_in
+from horovod_dpsgd.integrations.accelerate.folders import newest_of
 from horovod_dpsgd.integrations.accelerate.prepared_model import Use, without_wrapper
 from horovod_dpsgd.integrations.accelerate.prepared_optimizer import PreparedOptimizer
 from horovod_dpsgd.integrations.accelerate.saves import Saves
 from horovod_dpsgd.integrations.accelerate.shared_models import SharedModels
-from horovod_dpsgd.integrations.disks import newest_folder
 from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
@@ -317,7 +316,7 @@ class DecentralizedAccelerator(Accelerator):
         hook = self.register_load_state_pre_hook(lambda _models, folder: folders.append(folder))
         job = self._shared.job
         ranks = job.without_timeout() if self._saves.is_called_by_all(job, "load_state()") else None
-        with newest_folder(held_in(input_dir), ranks) if ranks else nullcontext() as newest:
+        with newest_of(input_dir, ranks) as newest:
             super().load_state(newest or input_dir, *args, **kwargs)
             hook.remove()
             self.load_own(folders[0], ranks)

@@ -149,7 +149,7 @@ def check_accelerate():
 
     from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 
-    def train(steps, resumes, on_each_node=True):
+    def train(steps, resumes, on_each_node=True, saved="latest"):
         project = ProjectConfiguration(save_on_each_node=on_each_node)
         accelerator = DecentralizedAccelerator(cpu=True, project_config=project, rescale_updates=False)
         net = Net()
@@ -163,7 +163,7 @@ def check_accelerate():
             optimizer.step()
             optimizer.zero_grad()
         with mock.patch.object(PartialState, "is_local_main_process", True):  # each rank is the first of its host
-            accelerator.save_state("latest")
+            accelerator.save_state(saved)
         accelerator.free_memory()
         return first, flat(net)
 
@@ -177,6 +177,28 @@ def check_accelerate():
         train(6, True, on_each_node=False)
     move_to("parts", "ca")
     assert train(6, True, on_each_node=False)[0] == 4
+
+    move_to("each its own", "aa")
+    for steps in (2, 4):
+        train(steps, False, on_each_node=False, saved=f"step-{steps}")
+    own_step = (2, 4)[ranks.rank]
+    accelerator = DecentralizedAccelerator(cpu=True, rescale_updates=False)
+    net = Net()
+    _, optimizer = accelerator.prepare(net, torch.optim.Adam(net.parameters(), 0.1))
+    accelerator.load_state(f"step-{own_step}")
+    assert optimizer.steps_taken == own_step
+    accelerator.free_memory()
+
+    load = torch.load
+
+    def load_without_mmap(*args: Any, mmap: bool = False, **kwargs: Any) -> Any:
+        if mmap:
+            raise RuntimeError("unable to mmap")
+        return load(*args, **kwargs)
+
+    train(2, False, on_each_node=False)
+    with mock.patch.object(torch, "load", load_without_mmap):
+        assert train(4, True, on_each_node=False)[0] == 2
 
 
 def check_lightning():
