@@ -118,6 +118,7 @@ class DecentralizedStrategy(DDPStrategy):
         self._resumed_from: str | Path | None = None
         self._is_resuming = False  # whether all ranks are about to load a checkpoint
         self._is_keeper_of: dict[str, bool] = {}  # by folder: whether this rank is the first of its disk
+        self._just_saved: tuple[dict[str, Any], str | Path, Any] | None = None  # until the next barrier
 
     # Ranks and devices
 
@@ -226,20 +227,31 @@ class DecentralizedStrategy(DDPStrategy):
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
-        if self._is_keeper(os.path.dirname(filepath)) and not self.is_global_zero:
-            self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
+        self._just_saved = (checkpoint, filepath, storage_options)
         if not self.is_global_zero and "optimizer_states" in checkpoint:
             state = {"optimizer_states": checkpoint["optimizer_states"]}
             self.checkpoint_io.save_checkpoint(state, self._own_file(filepath), storage_options)
 
+    def barrier(self, name: str | None = None, *args: Any, **kwargs: Any) -> None:
+        """The other disks get a checkpoint only here, since rank 0 may call the strategy's `save_checkpoint` alone."""
+        saved = self._just_saved
+        self._just_saved = None
+        if saved and name == "Trainer.save_checkpoint":
+            checkpoint, filepath, storage_options = saved
+            if self._is_keeper(os.path.dirname(filepath)) and not self.is_global_zero:
+                self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
+        super().barrier(name, *args, **kwargs)
+
     def _is_keeper(self, folder: str) -> bool:
-        """Return whether this rank is the first of those that see the same folder. The first call is collective."""
-        if folder not in self._is_keeper_of:
+        """Return whether this rank is the first of those that see the same folder. Collective."""
+        ranks = dpsgd.init().without_timeout()
+        if not all(ranks.gather(folder in self._is_keeper_of, "saving a checkpoint")):  # a name may hold the time
             self._is_keeper_of[folder] = self.is_global_zero
             try:
                 if self.world_size > 1 and "://" not in folder:  # all hosts see the same remote storage
-                    self._is_keeper_of[folder] = Disks.find(Path(folder), dpsgd.init()).is_keeper
-                    warn_if_lost_at_requeue(Path(folder), dpsgd.init())
+                    path = Path(os.path.expanduser(folder))  # as Lightning does
+                    self._is_keeper_of[folder] = Disks.find(path, ranks).is_keeper
+                    warn_if_lost_at_requeue(path, ranks)
             except RecipeError as error:
                 if self.is_global_zero:
                     log.warning("%s. Only the disk of rank 0 gets the model", error)
@@ -280,7 +292,7 @@ class DecentralizedStrategy(DDPStrategy):
         ranks = dpsgd.init().without_timeout()
         try:
             checkpoint = load(path)
-            own = [disks.Held(str(path), checkpoint.get("global_step", 0), is_whole=True)]
+            own = [disks.Held(os.path.expanduser(path), checkpoint.get("global_step", 0), is_whole=True)]
         except FileNotFoundError:  # another disk may have it
             own = []
         held = ranks.gather(own, disks.WHAT)

@@ -248,6 +248,15 @@ def check_lightning():
     trainer.test(tested, loader, ckpt_path="best", verbose=False)
     torch.testing.assert_close(flat(tested), flat(trained))
 
+    with mock.patch.dict(os.environ, HOME=os.path.abspath("home")):
+        trainer.save_checkpoint("~/model.ckpt")
+    assert Path("home/model.ckpt").exists() and not Path("~").exists()
+    trainer.save_checkpoint("first/model.ckpt")
+    trainer.save_checkpoint(("first/later.ckpt", "second/later.ckpt")[ranks.rank])  # only rank 1's folder is new
+    if ranks.rank == 0:
+        trainer.strategy.save_checkpoint({"state_dict": trained.state_dict()}, "alone/model.ckpt")
+    trainer.strategy.barrier()
+
 
 ranks = dpsgd.init()
 said = []
