@@ -70,6 +70,15 @@ def test_a_run_whose_model_is_not_saved_has_no_result(trainer, tmp_path, monkeyp
     assert not any(tmp_path.glob("checkpoints/*")) and not (tmp_path / "result.json").exists()
 
 
+def test_the_final_mean_does_not_replace_a_checkpoint_that_cannot_be_read(tmp_path):
+    save_steps(tmp_path, 1)
+    last = checkpoint.newest(tmp_path, print)
+    (last.folder / checkpoint.MANIFEST).write_text("")
+    with pytest.raises(CheckpointError, match="cannot be read"):
+        checkpoint.save_mean(last, dict)
+    assert (last.folder / checkpoint.file_name(0)).exists()
+
+
 def test_the_last_good_checkpoint_outlives_a_newer_damaged_one(tmp_path, monkeypatch):
     save_steps(tmp_path, 1, 2)
     (tmp_path / "step-00000002/learner-000.pt").unlink()

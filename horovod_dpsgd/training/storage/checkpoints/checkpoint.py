@@ -29,7 +29,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import retention
-from horovod_dpsgd.system.checkpoint_files import damage, peek, write_state
+from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.storage import frozen_base, upgrade
@@ -136,11 +136,13 @@ def save_mean(last: Manifest, make_mean: Callable[[], dict[str, Any]]) -> None:
         last: Its folder, and the manifest that this gets if the disk lacks the checkpoint.
         make_mean: Returns the "model", and the fingerprints of what is "left_out" of it.
     """
-    try:
-        ranks = Manifest.read(last.folder).ranks_here()
-    except ValueError:
+    if not last.folder.exists():
         _save_only_mean(last, make_mean())
         return
+    try:
+        ranks = Manifest.read(last.folder).ranks_here()
+    except ValueError as error:  # an error of NFS may pass, so the checkpoint must stay
+        raise CheckpointError(f"{last.folder}: {error}") from error
     if len(ranks) < last.learners:
         write_state(last.folder / MEAN, make_mean())
 
