@@ -267,6 +267,22 @@ def a_learner_that_stops_last_does_not_replace_the_files_of_the_others(job):
     assert all(saved.is_local for saved in job.history.checkpoints if saved.step < job.plan.steps)
 
 
+@scenario(
+    fault("SIGTERM", "batch", count=4, victim=0),
+    fault("SIGTERM", "batch", count=10, victim=1),
+    **PAIR,
+    **WITHOUT_STOPS,
+    steps=16,
+    walking_weights=2**18,
+    bytes_per_second=1e4,
+    keywords={"compression": 64, "local_steps": 16},
+)
+def a_learner_whose_signal_comes_late_does_not_replace_the_files_of_the_others(job):
+    """It has already saved its own state when the other asked for that, and is alone by now."""
+    early = [saved.is_local for saved in job.history.checkpoints if saved.step < job.plan.steps]
+    assert len(early) >= 3 and all(early)
+
+
 @scenario(fault("hang", "block", seconds=1.5), **PAIR, steps=24, evaluate_every=12, checkpoint_every=1000,
           keywords=ASYNCHRONOUS)  # fmt: skip
 def a_learner_that_has_missed_a_few_steps_keeps_its_weights(job):

@@ -32,7 +32,7 @@ from horovod_dpsgd.job.elastic.options import ranks_per_learner
 from horovod_dpsgd.job.elastic.peer import Stage, WeightState
 from horovod_dpsgd.job.elastic.records import HAS_TRAINED
 from horovod_dpsgd.job.elastic.state import check_packable
-from horovod_dpsgd.job.elastic.timeouts import ALLOWANCE, Tolerances
+from horovod_dpsgd.job.elastic.timeouts import ALLOWANCE, STALE, Tolerances
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals
 from horovod_dpsgd.parameters import checksum
@@ -88,6 +88,7 @@ class ElasticRun(TrainingRun):
         self._joining = Joining(weakref.proxy(self), leader, WEIGHTS if is_plain else WHOLE)
         self._stale = self._joining.stale
         self._local_saves: int | None = None  # the requests for them that this learner has followed
+        self._followed_at = -math.inf  # the step of the last of them
         self._mean_seconds = math.inf  # of the last mean of the weights
         self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
         self._layout = _layout(self.algorithm)
@@ -221,13 +222,15 @@ class ElasticRun(TrainingRun):
             is_new = bool(received - signals.seen)
             if is_new:
                 # Learners that have saved their own states may be gone. A mean without them would replace their files
-                have_others_saved = network.status.local_saves > followed
+                have_others_saved = network.status.local_saves > followed or self.step - self._followed_at <= STALE
                 is_mean_wanted = not signals.ending() or (not have_others_saved and self._is_mean_quick(membership))
                 awaits_mean = is_mean_wanted and not self.local_checkpoints
                 if not awaits_mean:  # all save, or a resume could find only this learner's weights
                     network.announce(local_saves=max(network.status.local_saves, followed + 1))
                     membership.probes.flush(network.training().values())
             self._local_saves = network.status.local_saves
+            if self._local_saves > followed:
+                self._followed_at = self.step
             return self._local_saves > followed or (is_new and bool(network.training())), awaits_mean, received
 
         is_due, self.awaits_mean, signals.seen = self._leader.gather(set(signals.received), decide)
