@@ -5,6 +5,7 @@ import sys
 from types import SimpleNamespace
 
 import pytest
+import torch
 from conftest import HUNG, REPOSITORY, find_program, run, slow
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState
 
@@ -65,16 +66,22 @@ def test_the_training_programs_give_the_same_without_mpi(torchrun, mpirun, tmp_p
 
 
 def test_in_the_training_programs_horovod_and_ddp_round_gradients_to_fp16(mpirun, torchrun, tmp_path):
+    from horovod_dpsgd.training.storage.export import saved_model  # the other tests need no extra
+
     def train(launch, name, compression):
         options = ("--algo", "ssgd", "--synthetic", "--max-steps", 10, "--set", f"compression={compression}")
         launch(2, REPOSITORY / "benchmarks/cv/train.py", *options, "--output", tmp_path / name)
         return json.loads((tmp_path / name / "result.json").read_text())
 
+    def weights(name):
+        return torch.cat([tensor.flatten() for tensor in saved_model.load([tmp_path / name]).weights.values()])
+
     exact = train(mpirun, "exact", "none")
     for backend, launch in {"horovod": mpirun, "ddp": torchrun}.items():
         rounded = train(launch, backend, "fp16")
         assert rounded["gradient_backend"] == backend
-        assert 0 < abs(rounded["heldout"]["loss"] - exact["heldout"]["loss"]) < 1e-3
+        assert abs(rounded["heldout"]["loss"] - exact["heldout"]["loss"]) < 1e-3
+        assert not torch.equal(weights(backend), weights("exact"))  # the loss may round to the same number
         assert rounded["bytes_sent_per_step"] == exact["bytes_sent_per_step"] / 2
         assert rounded["bytes_sent_method"] == "calculated for a ring all-reduce"
 

@@ -77,7 +77,9 @@ FAULTS = [
         stall=60,
     ),
     Fault("out of memory", "memory", DPSGD, r"rank 1 ends the job: RuntimeError: .*(allocate|memory)"),
-    Fault("disk full while saving", "none", DPSGD, r"rank \d ends the job: CheckpointError: cannot write", disk="700k"),
+    Fault(
+        "disk full while saving", "none", DPSGD, r"error: the last checkpoint is not saved: cannot write", disk="700k"
+    ),
     Fault("/dev/shm too small, AD-PSGD", "none", ADPSGD, r"shared memory, and /dev/shm has", "512k", starts=False),
     Fault("another model on one learner", "model", DPSGD, r"the model of rank 1 differs", starts=False),
 ]
