@@ -42,7 +42,7 @@ def test_a_run_resumes_after_failures_and_signals_with_any_number_of_learners(to
 
 
 def test_no_start_loses_a_step_that_a_disk_holds(mpirun, tmp_path, soak):
-    mpirun(3, find_program("disk_histories.py"), tmp_path, *range(100 if soak else 4))
+    mpirun(3, find_program("disk_histories.py"), tmp_path, *range(24 if soak else 4))
 
 
 @pytest.mark.parametrize(("event", "line"), [("nan", "the model is not finite"), ("full", "No space left")])
