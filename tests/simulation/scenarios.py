@@ -604,7 +604,7 @@ def a_replacement_that_loses_its_only_donor_on_a_slow_link_begins_the_job_again(
     assert restarts(job) == runs(job) == 2
 
 
-@scenario(fault("partition", "last block", count=2, victim="any", seconds=9), hosts=(1, 1), meet=(0, 1), quorum=2,
+@scenario(fault("partition", "last block", count=2, victim="first", seconds=9), hosts=(1, 1), meet=(0, 1), quorum=2,
           saves_in_loop=True)  # fmt: skip
 def the_wait_for_the_quorum_ends_inside_averaged_too(job):
     ((_, _, victim),) = job.strikes
