@@ -68,7 +68,7 @@ def test_a_photo_is_resized_and_cropped(tmp_path, monkeypatch, version):
     task = image_task()
     if version == "0.6.0":
         monkeypatch.setattr(model_folder, "FORMAT", 10)
-        code = task.loading_code(None, False).replace("    v2.Resize(32),\n    v2.CenterCrop(32),\n", "")
+        code = task.loading_code(task.make_model(), False).replace("    v2.Resize(32),\n    v2.CenterCrop(32),\n", "")
         task.loading_code = lambda *_: code.replace("any size", "32 x 32 pixels")
     export(task, tmp_path, "model")
     pasted = {"__file__": __file__}  # into another script
