@@ -12,7 +12,7 @@ As always with Trainer, the data is divided among the learners, and each disk ge
 
 import functools
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
@@ -122,6 +122,7 @@ class _FromAnyDisk(Trainer):
     """Comes directly before Trainer, because the `train` of a subclass may have other arguments and defaults."""
 
     _resuming: ExitStack
+    _find_disks: Callable[[], None]
 
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         """A script that looks for a checkpoint itself gets another answer on each disk, so all ranks always ask."""
@@ -131,6 +132,8 @@ class _FromAnyDisk(Trainer):
         held = trainer_disks.held_for(resume_from_checkpoint, self.args)
         with self._resuming:
             newest = self._resuming.enter_context(newest_folder(held, ranks))
+            if self.args.save_strategy != "no":
+                self._find_disks()
             return super().train(newest or resume_from_checkpoint, *args, **kwargs)
 
 
@@ -234,12 +237,16 @@ class _Decentralized(Trainer):
         """The best checkpoint is a result, so it holds the mean that was evaluated."""
         return self.accelerator.mean.has_local_checkpoints and self.state.best_global_step != self.state.global_step
 
-    def _save_checkpoint(self, model: Any, trial: Any) -> None:
-        self._resuming.close()
+    def _find_disks(self) -> None:
+        """Try the folder on every host, once. Collective. Raises RecipeError."""
         ranks = _fixed_group()
         if ranks and not self._knows_disks and not self.args.save_only_model:  # else other hosts need no folder
-            trainer_disks.save_on_every_disk(Path(self._get_output_dir(trial)), self.args, ranks)
+            trainer_disks.save_on_every_disk(Path(self.args.output_dir or ""), self.args, ranks)
             self._knows_disks = True
+
+    def _save_checkpoint(self, model: Any, trial: Any) -> None:
+        self._resuming.close()
+        self._find_disks()  # a callback may save, whatever the `save_strategy`
         is_local = self._is_local_save_due or self._saves_locally()
         pushes = self.args.push_to_hub
         self.args.push_to_hub = pushes and not is_local  # one learner's weights are not the model
@@ -248,6 +255,7 @@ class _Decentralized(Trainer):
                 super()._save_checkpoint(model, trial)
         finally:
             self.args.push_to_hub = pushes
+        ranks = _fixed_group()
         if ranks and self.args.load_best_model_at_end:  # a rank notes only what its disk has, but all must load it
             paths = ranks.gather(self.state.best_model_checkpoint, "saving a checkpoint")
             latest = f"checkpoint-{self.state.best_global_step}"

@@ -15,7 +15,7 @@ import torch
 from torch import nn
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.errors import DataError, RecipeError
 
 torch.manual_seed(0)
 INPUTS = torch.randn(16, 4)
@@ -102,6 +102,15 @@ def check_trainer():
         train(6, True)
     move_to("parts", "ca")
     assert train(6, os.path.isdir("out") and get_last_checkpoint("out"))[0] == 4
+
+    move_to("blocked", "ab")
+    if ranks.rank == 1:
+        Path("out").touch()
+    untrained = Net()
+    with pytest.raises(RecipeError, match="cannot write to out"):
+        train(2, False, untrained)
+    assert torch.equal(flat(untrained), flat(Net()))
+    train(2, False, save_strategy="no")
 
     class Staged(Trainer):
         def train(self, stage: int) -> Any:
