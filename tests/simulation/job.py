@@ -24,7 +24,7 @@ from .sockets import Socket, network
 from .system import Process, current
 
 POLL_INTERVAL = 0.25  # seconds
-TIME_LIMIT = 120.0  # seconds after the last fault
+TIME_LIMIT = 120.0  # seconds after the last fault, not counting those that SLOWDOWN adds
 SLOWDOWN = 4  # of the steps while a learner is missing, or a short job would end before any could join it
 CANCEL_AFTER = 30.0  # seconds from a host's failure until the user stops the others, which may wait for it
 
@@ -97,6 +97,7 @@ class Job(logging.Handler):
         self.hosts = [Host(self, number) for number in range(len(plan.hosts))]
         self.scripts, self.crashes, self.warnings, self.history = [], [], [], History(self)
         self.strikes, self.faults_end_at = [], now()
+        self._added_seconds = 0.0  # by SLOWDOWN, since the last fault
         self.has_ended, self.succeeded_at, self._failed_at, self._reached = False, None, None, Counter()
 
     def run(self):
@@ -106,7 +107,7 @@ class Job(logging.Handler):
         logging.getLogger().handlers, launcher.POLL_INTERVAL = [self], POLL_INTERVAL
         slow_momentum.START_STEP, slow_momentum.HORIZON = 2, 2  # or it would not act in such short jobs
         for supervisor in (supervisors := [Thread(host.supervise).start() for host in self.hosts]):
-            while supervisor.is_alive() and now() < self.faults_end_at + TIME_LIMIT:
+            while supervisor.is_alive() and now() - self._added_seconds < self.faults_end_at + TIME_LIMIT:
                 supervisor.join(1)
         self.has_ended = not any(supervisor.is_alive() for supervisor in supervisors)
 
@@ -138,7 +139,12 @@ class Job(logging.Handler):
         return [script for script in joined if script.membership.network.status.stage == Stage.TRAINING]
 
     def step_seconds(self, place):
-        return self.plan.step_seconds[place] * (SLOWDOWN if len(self.training()) < self.plan.places else 1)
+        """Return the time of the batch that a learner begins now."""
+        seconds = self.plan.step_seconds[place]
+        if len(self.training()) >= self.plan.places:
+            return seconds
+        self._added_seconds += (SLOWDOWN - 1) * seconds / len(self.living())  # they compute at the same time
+        return SLOWDOWN * seconds
 
     # Faults
 
@@ -160,6 +166,7 @@ class Job(logging.Handler):
 
     def note_fault_until(self, time):
         self.faults_end_at = max(self.faults_end_at, time)
+        self._added_seconds = 0.0
 
     def _strike(self, fault, script):
         if fault.delay:

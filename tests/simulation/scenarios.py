@@ -7,6 +7,7 @@ from horovod_dpsgd.job.elastic.membership import PlaceTaken
 from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Stage
 
+from .job import TIME_LIMIT
 from .plan import STALL_TIMEOUT, Fault, Plan
 
 SCENARIOS = {}
@@ -449,6 +450,16 @@ def a_learner_that_returns_in_the_last_block_leaves_the_result_alone(job):
 @scenario(SLOW_ONE_CUT_OFF, fault("kill", "catch-up", victim="other"), **UNEQUAL_PAIR | {"steps": 80})
 def a_learner_that_returns_to_a_dying_one_repeats_the_missed_steps(job):
     assert runs(job) == 2 and restarts(job) == 1
+
+
+DONOR_RETIRES = fault("retired host", "catch-up", victim="other", seconds=9)
+
+
+@scenario(SLOW_ONE_CUT_OFF, DONOR_RETIRES, **UNEQUAL_PAIR | {"steps": 70})
+def a_slow_learner_whose_only_donor_never_returns_trains_the_rest_alone(job):
+    (_, _, slow_one), _ = job.strikes
+    assert runs(job) == 2 and final_writers(job) == [slow_one]
+    assert job.succeeded_at > job.faults_end_at + TIME_LIMIT  # it is slow, and must not be taken for hung
 
 
 NO_AVERAGE = fault("busy worker", "catch-up", victim="same", seconds=9)
