@@ -117,7 +117,9 @@ def means_are_right(job):
     """The members of a mean get the mean of their values, with equal bits. Unlike calls never meet."""
     results, tolerance = {}, 2.0 if job.plan.has_slow_links else 1e-4
     for mean in filter(_has_healthy_member, job.history.means):
-        error = float((mean.result - torch.stack(list(mean.inputs.values())).mean(0)).abs().max())
+        # A float32 sum of a long job's buffers would itself be off by more than the tolerance
+        exact = torch.stack(list(mean.inputs.values())).mean(0, dtype=torch.float64)
+        error = float((mean.result - exact.to(mean.result.dtype)).abs().max())
         yield error < tolerance, f"{mean.script} is off by {error:.2g} in {mean.index}"
         first = results.setdefault((mean.index, mean.members), mean.result)
         yield torch.equal(mean.result, first), f"{len(mean.members)} learners get different values in {mean.index}"
