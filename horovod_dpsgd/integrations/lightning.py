@@ -236,11 +236,17 @@ class DecentralizedStrategy(DDPStrategy):
         """The other disks get a checkpoint only here, since rank 0 may call the strategy's `save_checkpoint` alone."""
         saved = self._just_saved
         self._just_saved = None
-        if saved and name == "Trainer.save_checkpoint":
-            checkpoint, filepath, storage_options = saved
-            if self._is_keeper(os.path.dirname(filepath)) and not self.is_global_zero:
-                self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
+        # After destroy_process_group() Lightning's barrier waits for nobody, so rank 0 may be here alone
+        if name == "Trainer.save_checkpoint" and torch.distributed.is_initialized():
+            # A subclass may skip `save_checkpoint` on some ranks
+            have_saved = dpsgd.init().without_timeout().gather(saved is not None, "saving a checkpoint")
+            if saved and all(have_saved):
+                self._save_on_other_disks(*saved)
         super().barrier(name, *args, **kwargs)
+
+    def _save_on_other_disks(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any) -> None:
+        if self._is_keeper(os.path.dirname(filepath)) and not self.is_global_zero:
+            self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
 
     def _is_keeper(self, folder: str) -> bool:
         """Return whether this rank is the first of those that see the same folder. Collective."""

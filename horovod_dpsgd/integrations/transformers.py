@@ -124,17 +124,23 @@ class _FromAnyDisk(Trainer):
     _resuming: ExitStack
     _find_disks: Callable[[], None]
 
-    def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
+    def train(self, *args: Any, **kwargs: Any) -> Any:
         """A script that looks for a checkpoint itself gets another answer on each disk, so all ranks always ask."""
         ranks = _fixed_group()
         if ranks is None:
-            return super().train(resume_from_checkpoint, *args, **kwargs)
+            return super().train(*args, **kwargs)
+        resume_from_checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
         held = trainer_disks.held_for(resume_from_checkpoint, self.args)
         with self._resuming:
             newest = self._resuming.enter_context(newest_folder(held, ranks))
             if self.args.save_strategy != "no":
                 self._find_disks()
-            return super().train(newest or resume_from_checkpoint, *args, **kwargs)
+            # The arguments keep their form: with multiple inheritance, the next `train` may not be Trainer's
+            if newest and args:
+                args = (newest, *args[1:])
+            elif newest:
+                kwargs["resume_from_checkpoint"] = newest
+            return super().train(*args, **kwargs)
 
 
 class _Decentralized(Trainer):

@@ -121,6 +121,19 @@ def check_trainer():
     train(2, 1, kind=staged)
     assert train(4, 2, kind=staged)[0] == 2
 
+    class WithKeywords(Trainer):
+        def train(self, **keywords: Any) -> Any:
+            return super().train(**keywords)
+
+    class Mixed(kind, WithKeywords):
+        def train(self, resumes: bool) -> Any:
+            return super().train(resume_from_checkpoint=True) if resumes else super().train()
+
+    move_to("mixed", "ab")
+    train(2, False, kind=Mixed)
+    move_to("mixed", "ba")
+    assert train(4, True, kind=Mixed)[0] == 2
+
     move_to("early", "ab")
     _, early = train(2, False, learning_rate=0.1)
     for only_model in (False, True):
@@ -265,6 +278,16 @@ def check_lightning():
     if ranks.rank == 0:
         trainer.strategy.save_checkpoint({"state_dict": trained.state_dict()}, "alone/model.ckpt")
     trainer.strategy.barrier()
+
+    save = trainer.strategy.save_checkpoint if ranks.rank == 0 else mock.Mock()  # as a subclass may do
+    with mock.patch.object(trainer.strategy, "save_checkpoint", save):
+        trainer.save_checkpoint("subclass/model.ckpt")
+    assert Path("subclass/model.ckpt").exists() == (ranks.rank == 0)
+
+    torch.distributed.destroy_process_group()
+    if ranks.rank == 0:
+        trainer.save_checkpoint("after/model.ckpt")
+        assert Path("after/model.ckpt").exists()
 
 
 ranks = dpsgd.init()
