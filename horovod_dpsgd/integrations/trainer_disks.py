@@ -1,6 +1,7 @@
 """Trainer's checkpoints in a fixed group whose hosts may have a disk each."""
 
 import json
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -41,12 +42,40 @@ def _step_of(folder: Path) -> int:
     return int(json.loads((folder / STATE).read_text())["global_step"]) if (folder / STATE).exists() else 0
 
 
-def save_on_every_disk(folder: Path, arguments: TrainingArguments, ranks: Learners) -> None:
-    """Turn on `save_on_each_node` if each host has its own `folder`. All hold the mean, so none is sent. Collective."""
-    disks = Disks.find(folder, ranks)
-    warn_if_lost_at_requeue(folder, ranks)
-    if not disks.is_shared and all(ranks.gather(disks.is_keeper == (arguments.local_process_index == 0))):
-        arguments.save_on_each_node = True
+class OutputFolder:
+    """Lets each host write Trainer's `output_dir` if it has its own. All hold the mean, so none is sent."""
+
+    def __init__(self) -> None:
+        self._is_tried = False
+        self._on_each_host: Path | None = None
+
+    def find_disks(self, arguments: TrainingArguments, ranks: Learners) -> None:
+        """Try the folder on every host, until that succeeds. Collective. Raises RecipeError."""
+        if self._is_tried or arguments.save_only_model:  # then other hosts need no folder
+            return
+        folder = Path(arguments.output_dir or "")
+        disks = Disks.find(folder, ranks)
+        warn_if_lost_at_requeue(folder, ranks)
+        self._is_tried = True
+        is_one_per_host = all(ranks.gather(disks.is_keeper == (arguments.local_process_index == 0)))
+        if is_one_per_host and not disks.is_shared and not arguments.save_on_each_node:
+            self._on_each_host = Path(os.path.abspath(folder))
+
+    @contextmanager
+    def saving(self, arguments: TrainingArguments, folder: str | Path | None = None) -> Iterator[None]:
+        """Set `save_on_each_node` in a block that writes to `folder`, by default the `output_dir`.
+
+        It is off for other folders: the hosts may share those, and would overwrite each other's files.
+        """
+        before = arguments.save_on_each_node
+        if self._on_each_host:
+            target = Path(os.path.abspath(folder or arguments.output_dir or ""))
+            arguments.save_on_each_node = target.is_relative_to(self._on_each_host)
+        try:
+            yield
+        finally:
+            if self._on_each_host:
+                arguments.save_on_each_node = before
 
 
 def has_model(folder: str | None) -> bool:

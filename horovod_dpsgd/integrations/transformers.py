@@ -11,6 +11,7 @@ As always with Trainer, the data is divided among the learners, and each disk ge
 """
 
 import functools
+import inspect
 import math
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -25,6 +26,7 @@ from torch import Tensor
 from transformers import Trainer, TrainerCallback, TrainingArguments
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.integrations import process_group, trainer_disks, warn_if_older
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator, callers
 from horovod_dpsgd.integrations.disks import newest_folder
@@ -34,6 +36,7 @@ from horovod_dpsgd.integrations.token_weights import TokenWeights, were_counted_
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.job.elastic.options import Options, ranks_per_learner
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 from horovod_dpsgd.terminal.command_line import exit_on_user_error
 
@@ -118,29 +121,47 @@ def _at_least_one(num_items: Any) -> Any:
     return 1 if num_items == 0 else num_items
 
 
+def _takes_checkpoint_first(train: Callable[..., Any]) -> bool:
+    """Return whether the first positional argument is `resume_from_checkpoint`, or is passed on in `*args`."""
+    first = list(inspect.signature(train).parameters.values())[:1]
+    return any(each.name == "resume_from_checkpoint" or each.kind is each.VAR_POSITIONAL for each in first)
+
+
 class _FromAnyDisk(Trainer):
     """Comes directly before Trainer, because the `train` of a subclass may have other arguments and defaults."""
 
     _resuming: ExitStack
-    _find_disks: Callable[[], None]
+    _output_folder: trainer_disks.OutputFolder
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """A script that looks for a checkpoint itself gets another answer on each disk, so all ranks always ask."""
         ranks = _fixed_group()
         if ranks is None:
             return super().train(*args, **kwargs)
-        resume_from_checkpoint = args[0] if args else kwargs.get("resume_from_checkpoint")
+        # With multiple inheritance the next `train` may not be Trainer's, so the arguments keep their form
+        is_positional = bool(args) and _takes_checkpoint_first(super().train)
+        resume_from_checkpoint = args[0] if is_positional else kwargs.get("resume_from_checkpoint")
         held = trainer_disks.held_for(resume_from_checkpoint, self.args)
         with self._resuming:
             newest = self._resuming.enter_context(newest_folder(held, ranks))
-            if self.args.save_strategy != "no":
-                self._find_disks()
-            # The arguments keep their form: with multiple inheritance, the next `train` may not be Trainer's
-            if newest and args:
+            if newest and is_positional:
                 args = (newest, *args[1:])
             elif newest:
                 kwargs["resume_from_checkpoint"] = newest
-            return super().train(*args, **kwargs)
+            self._try_output_folder(ranks)
+            with self._output_folder.saving(self.args):  # at its end, Trainer deletes checkpoints
+                return super().train(*args, **kwargs)
+
+    def _try_output_folder(self, ranks: Learners) -> None:
+        """Only warn if a host cannot write to it, because a callback may cancel every save. Collective."""
+        self._output_folder = trainer_disks.OutputFolder()  # the script may have named another since the last `train`
+        if self.args.save_strategy == "no":
+            return
+        try:
+            self._output_folder.find_disks(self.args, ranks)
+        except RecipeError as error:
+            if ranks.rank == 0:
+                log.warning("warning: %s. The job will fail when it saves a checkpoint", error)
 
 
 class _Decentralized(Trainer):
@@ -149,7 +170,6 @@ class _Decentralized(Trainer):
     dpsgd_options: ClassVar[Mapping[str, Any]]
     _is_local_save_due = False  # by a signal, in an elastic job
     _weighs_tokens = False
-    _knows_disks = False
 
     def create_accelerator_and_postprocess(self) -> None:
         """Called when a trainer is created. Raises ValueError if its arguments were created too early."""
@@ -163,6 +183,7 @@ class _Decentralized(Trainer):
         self._weighs_tokens = hasattr(self.args, "_dpsgd_weighs_tokens") and dpsgd.size() > 1
         self._token_weights = TokenWeights()
         self._resuming = ExitStack()  # holds the copy of another disk's checkpoint, which the first step still reads
+        self._output_folder = trainer_disks.OutputFolder()
         super().create_accelerator_and_postprocess()
         self.accelerator.__class__ = DecentralizedAccelerator  # Trainer has no option for another accelerator
         self.accelerator.decentralize(self.dpsgd_options, self.args.gradient_accumulation_steps)
@@ -234,7 +255,8 @@ class _Decentralized(Trainer):
             return super().predict(*args, **kwargs)
 
     def save_model(self, *args: Any, **kwargs: Any) -> None:
-        with self.accelerator._saves.weights("save_model()"):
+        folder = args[0] if args else kwargs.get("output_dir")
+        with self.accelerator._saves.weights("save_model()"), self._output_folder.saving(self.args, folder):
             super().save_model(*args, **kwargs)
 
     # To resume exactly: learner 0's state is in Trainer's checkpoint, those of the others are saved next to it
@@ -243,25 +265,19 @@ class _Decentralized(Trainer):
         """The best checkpoint is a result, so it holds the mean that was evaluated."""
         return self.accelerator.mean.has_local_checkpoints and self.state.best_global_step != self.state.global_step
 
-    def _find_disks(self) -> None:
-        """Try the folder on every host, once. Collective. Raises RecipeError."""
-        ranks = _fixed_group()
-        if ranks and not self._knows_disks and not self.args.save_only_model:  # else other hosts need no folder
-            trainer_disks.save_on_every_disk(Path(self.args.output_dir or ""), self.args, ranks)
-            self._knows_disks = True
-
     def _save_checkpoint(self, model: Any, trial: Any) -> None:
         self._resuming.close()
-        self._find_disks()  # a callback may save, whatever the `save_strategy`
+        ranks = _fixed_group()
+        if ranks:
+            self._output_folder.find_disks(self.args, ranks)  # a callback may save, whatever the `save_strategy`
         is_local = self._is_local_save_due or self._saves_locally()
         pushes = self.args.push_to_hub
         self.args.push_to_hub = pushes and not is_local  # one learner's weights are not the model
         try:
-            with self.accelerator.mean.saving(is_local):
+            with self.accelerator.mean.saving(is_local), self._output_folder.saving(self.args):
                 super()._save_checkpoint(model, trial)
         finally:
             self.args.push_to_hub = pushes
-        ranks = _fixed_group()
         if ranks and self.args.load_best_model_at_end:  # a rank notes only what its disk has, but all must load it
             paths = ranks.gather(self.state.best_model_checkpoint, "saving a checkpoint")
             latest = f"checkpoint-{self.state.best_global_step}"

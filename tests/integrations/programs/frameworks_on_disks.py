@@ -76,7 +76,7 @@ def check_trainer():
     kind = decentralized(Trainer, rescale_updates=False)
     rows = [{"x": x, "labels": x[:1]} for x in INPUTS]
 
-    def train(steps, resumes, model=None, kind=kind, **options):
+    def train(steps, resumes, model=None, kind=kind, callbacks=(), then=lambda trainer: None, **options):
         class First(TrainerCallback):
             def on_train_begin(self, args, state, control, **_):
                 self.step = state.global_step
@@ -85,12 +85,26 @@ def check_trainer():
         arguments = TrainingArguments("out", max_steps=steps, save_steps=2, use_cpu=True, report_to=[], **options)
         opposite = [row | {"labels": -9 * row["labels"]} for row in rows]
         first = First()
-        trainer = kind(model or Net(), arguments, train_dataset=rows, eval_dataset=opposite, callbacks=[first])
+        callbacks = [first, *callbacks]
+        trainer = kind(model or Net(), arguments, train_dataset=rows, eval_dataset=opposite, callbacks=callbacks)
         trainer.train(resumes)
+        then(trainer)
         return first.step, flat(trainer.model)
+
+    def save_models(trainer):
+        for folder in (None, "out/final", "elsewhere"):
+            trainer.save_model(folder)
+        assert not trainer.args.save_on_each_node
 
     with mock.patch.object(TrainingArguments, "local_process_index", 0):  # each rank is the first of its host
         check_moves(train)
+        for is_chosen in (False, True):
+            move_to(f"models-{is_chosen}", "ab")
+            save = (lambda trainer: trainer.save_model("elsewhere")) if is_chosen else save_models
+            train(2, False, then=save, save_on_each_node=is_chosen)
+            assert Path("elsewhere/model.safetensors").exists() == (is_chosen or ranks.rank == 0)  # it may be shared
+        move_to("models-False", "ab")
+        assert Path("out/model.safetensors").exists() and Path("out/final/model.safetensors").exists()
 
     # From here on, only rank 0's disk gets the model, as up to version 0.12.0
     move_to("parts", "ab")
@@ -106,11 +120,17 @@ def check_trainer():
     move_to("blocked", "ab")
     if ranks.rank == 1:
         Path("out").touch()
-    untrained = Net()
-    with pytest.raises(RecipeError, match="cannot write to out"):
-        train(2, False, untrained)
-    assert torch.equal(flat(untrained), flat(Net()))
+
+    class NeverSaves(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            control.should_save = False
+
     train(2, False, save_strategy="no")
+    assert not any("cannot write" in line for line in said)
+    train(2, False, callbacks=[NeverSaves()])
+    check_warning("cannot write to out", "will fail")
+    with pytest.raises(RecipeError, match="cannot write to out"):
+        train(2, False)
 
     class Staged(Trainer):
         def train(self, stage: int) -> Any:
@@ -120,6 +140,13 @@ def check_trainer():
     move_to("stages", "ab")
     train(2, 1, kind=staged)
     assert train(4, 2, kind=staged)[0] == 2
+
+    class AfterTheMixin(kind, Staged):
+        pass
+
+    move_to("after the mixin", "aa")
+    train(2, 1, kind=AfterTheMixin)
+    assert train(4, 2, kind=AfterTheMixin)[0] == 2
 
     class WithKeywords(Trainer):
         def train(self, **keywords: Any) -> Any:
