@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from typing import Any
 
 import torch
 
@@ -20,9 +21,16 @@ def full_precision() -> Iterator[None]:
             stack.enter_context(torch.autocast(device_type, enabled=False))
         if precision != "highest":
             for backend in backends:
-                stack.callback(setattr, backend, "fp32_precision", backend.fp32_precision)
+                stack.callback(_restore, backend, backend.fp32_precision)
                 backend.fp32_precision = "ieee"
         if precision not in (None, "highest"):
             stack.callback(torch.set_float32_matmul_precision, precision)
             torch.set_float32_matmul_precision("highest")
         yield
+
+
+def _restore(backend: Any, precision: str) -> None:
+    """A backend reports an inherited precision like its own. It must go on inheriting, since that may change."""
+    backend.fp32_precision = "none"
+    if backend.fp32_precision != precision:
+        backend.fp32_precision = precision

@@ -326,6 +326,22 @@ def test_tf32_is_turned_off_and_on_again():
     assert torch.get_float32_matmul_precision() == "highest"  # which raises if a setting was left changed
 
 
+@pytest.mark.skipif(not hasattr(torch.backends.mkldnn, "matmul"), reason="needs PyTorch 2.9")
+def test_backends_go_on_inheriting_their_precision():
+    backends = torch.backends.cuda.matmul, torch.backends.mkldnn.matmul
+    for backend in backends:
+        backend.fp32_precision = "none"
+    torch.backends.fp32_precision = "tf32"
+    try:
+        with full_precision():
+            assert [backend.fp32_precision for backend in backends] == ["ieee", "ieee"]
+        assert [backend.fp32_precision for backend in backends] == ["tf32", "tf32"]
+        torch.backends.fp32_precision = "ieee"
+        assert [backend.fp32_precision for backend in backends] == ["ieee", "ieee"]
+    finally:
+        torch.backends.fp32_precision = "none"
+
+
 # States
 
 
