@@ -9,6 +9,12 @@ from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 
 
+def needs_own(optimizers: Sequence[DecentralizedOptimizer], rank: int) -> bool:
+    """Return whether a rank looks for its own file. Rank 0 does only if the checkpoint came from another disk."""
+    loaded = [optimizer.participant.state_sync.loaded for optimizer in optimizers]
+    return rank > 0 or any(each.saved_by != each.name for each in loaded)
+
+
 def load_own(
     optimizers: Sequence[DecentralizedOptimizer],
     states: Sequence[dict[str, Any]] | None,

@@ -4,11 +4,11 @@ import json
 import os
 import re
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from torch import Tensor, nn
-from transformers import TrainingArguments
+from transformers import PreTrainedModel, TrainingArguments
 
 from horovod_dpsgd.integrations.disks import OF_ONE_RANK, Held
 from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
@@ -48,6 +48,11 @@ class OutputFolder:
     def __init__(self) -> None:
         self._is_tried = False
         self._on_each_host: Path | None = None
+        self._is_chosen = False  # whether the script itself has set `save_on_each_node`
+
+    @property
+    def is_on_each_host(self) -> bool:
+        return self._on_each_host is not None
 
     def find_disks(self, arguments: TrainingArguments, ranks: Learners) -> None:
         """Try the folder on every host, until that succeeds. Collective. Raises RecipeError."""
@@ -57,25 +62,37 @@ class OutputFolder:
         disks = Disks.find(folder, ranks)
         warn_if_lost_at_requeue(folder, ranks)
         self._is_tried = True
-        is_one_per_host = all(ranks.gather(disks.is_keeper == (arguments.local_process_index == 0)))
-        if is_one_per_host and not disks.is_shared and not arguments.save_on_each_node:
+        self._is_chosen = arguments.save_on_each_node
+        if not disks.is_shared and all(ranks.gather(disks.is_keeper == (arguments.local_process_index == 0))):
             self._on_each_host = Path(os.path.abspath(folder))
 
     @contextmanager
     def saving(self, arguments: TrainingArguments, folder: str | Path | None = None) -> Iterator[None]:
         """Set `save_on_each_node` in a block that writes to `folder`, by default the `output_dir`.
 
-        It is off for other folders: the hosts may share those, and would overwrite each other's files.
+        It is not set for other folders: the hosts may share those, and would overwrite each other's files.
         """
-        before = arguments.save_on_each_node
-        if self._on_each_host:
-            target = Path(os.path.abspath(folder or arguments.output_dir or ""))
-            arguments.save_on_each_node = target.is_relative_to(self._on_each_host)
-        try:
-            yield
-        finally:
+        with ExitStack() as stack:
             if self._on_each_host:
-                arguments.save_on_each_node = before
+                target = Path(os.path.abspath(folder or arguments.output_dir or ""))
+                is_inside = target.is_relative_to(self._on_each_host)
+                stack.callback(setattr, arguments, "save_on_each_node", arguments.save_on_each_node)
+                arguments.save_on_each_node = is_inside or self._is_chosen
+                if is_inside and arguments.should_save:
+                    stack.enter_context(_saving_beyond_rank_0())
+            yield
+
+
+@contextmanager
+def _saving_beyond_rank_0() -> Iterator[None]:
+    """Let `save_pretrained` write on this rank. Newer versions of transformers ignore `save_on_each_node` there."""
+    name = "should_save_on_this_rank"
+    owner = next((base for base in PreTrainedModel.__mro__ if name in vars(base)), None)
+    with ExitStack() as stack:
+        if owner:
+            stack.callback(setattr, owner, name, vars(owner)[name])
+            setattr(owner, name, lambda _model, is_main_process: is_main_process)
+        yield
 
 
 def has_model(folder: str | None) -> bool:

@@ -149,8 +149,7 @@ class _FromAnyDisk(Trainer):
             elif newest:
                 kwargs["resume_from_checkpoint"] = newest
             self._try_output_folder(ranks)
-            with self._output_folder.saving(self.args):  # at its end, Trainer deletes checkpoints
-                return super().train(*args, **kwargs)
+            return super().train(*args, **kwargs)
 
     def _try_output_folder(self, ranks: Learners) -> None:
         """Only warn if a host cannot write to it, because a callback may cancel every save. Collective."""
@@ -288,7 +287,7 @@ class _Decentralized(Trainer):
         with self.accelerator.mean.off():
             super()._save_optimizer_and_scheduler(output_dir)
             self._token_weights.save(Path(output_dir), self.args.process_index, self._train_batch_size)
-            self.accelerator.save_own(output_dir)
+            self.accelerator.save_own(output_dir, also_first=self._output_folder.is_on_each_host)
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)

@@ -30,7 +30,7 @@ from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolat
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
 from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
-from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.integrations.resuming import load_own, needs_own
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script import schedule_free
@@ -325,16 +325,20 @@ class DecentralizedAccelerator(Accelerator):
         if self.training_loader is not None and self.mean.optimizers:
             self.training_loader.resume()
 
-    def save_own(self, folder: str | Path) -> None:
+    def save_own(self, folder: str | Path, also_first: bool = False) -> None:
         """Save this learner's weights and optimizer state. Those of learner 0 are in the checkpoint itself.
 
         An elastic job has these only in local checkpoints (see `save_locally`).
+
+        Args:
+            folder: That of the checkpoint.
+            also_first: Whether rank 0 saves too: a copy of another disk's checkpoint may replace its own.
         """
-        self._write_own(folder)
+        self._write_own(folder, also_first)
         self.wait_for_everyone()  # here without a time limit; in the next step the stall timeout would end the job
 
-    def _write_own(self, folder: str | Path) -> None:
-        if self.process_index > 0 and not self._is_elastic:
+    def _write_own(self, folder: str | Path, also_first: bool = False) -> None:
+        if (self.process_index > 0 or also_first) and not self._is_elastic:
             Path(folder).mkdir(parents=True, exist_ok=True)  # learner 0 may not have created it yet
             write_state(self._own_file(folder), [optimizer.state_dict() for optimizer in self._decentralized()])
 
@@ -352,10 +356,11 @@ class DecentralizedAccelerator(Accelerator):
             for optimizer in self.mean.optimizers:
                 load_locally(optimizer, Path(folder))
             return
+        optimizers = [prepared.optimizer for prepared in self._decentralized()]
         states = None
-        if self.process_index > 0 and self._own_file(folder).exists():
+        if needs_own(optimizers, self.process_index) and self._own_file(folder).exists():
             states = torch.load(self._own_file(folder), map_location="cpu", weights_only=True)
-        load_own([prepared.optimizer for prepared in self._decentralized()], states, ranks)
+        load_own(optimizers, states, ranks)
 
     def _own_file(self, folder: str | Path) -> Path:
         return Path(folder) / f"learner_{self.process_index}.pt"

@@ -5,7 +5,9 @@ A rank's working directory stands for its host's disk.
 
 import logging
 import os
+import shutil
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -16,6 +18,7 @@ from torch import nn
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.training.storage.checkpoints import script_checkpoint
 
 torch.manual_seed(0)
 INPUTS = torch.randn(16, 4)
@@ -67,8 +70,22 @@ def check_moves(train):
     assert train(10, True)[0] == 8
 
 
+def check_copied_together(train: Callable[..., tuple[int, torch.Tensor]]) -> None:
+    """Up to 0.12.0, a resume needed all files on each disk. The second disk's may replace those of the first."""
+    move_to("uncopied", "ab")
+    _, uninterrupted = train(4, False)
+    move_to("copied", "ab")
+    train(2, False)
+    move_to("copied", "ab")
+    if ranks.rank == 0:
+        shutil.copytree("../b", ".", dirs_exist_ok=True)
+        shutil.copytree(".", "../b", dirs_exist_ok=True)
+    ranks.barrier()
+    assert torch.equal(train(4, True)[1], uninterrupted)
+
+
 def check_trainer():
-    from transformers import Trainer, TrainerCallback, TrainingArguments
+    from transformers import PretrainedConfig, PreTrainedModel, Trainer, TrainerCallback, TrainingArguments
     from transformers.trainer_utils import get_last_checkpoint
 
     from horovod_dpsgd.integrations.transformers import decentralized
@@ -91,17 +108,37 @@ def check_trainer():
         then(trainer)
         return first.step, flat(trainer.model)
 
+    class Pretrained(PreTrainedModel):
+        """Trainer lets such a model save itself."""
+
+        def __init__(self) -> None:
+            super().__init__(PretrainedConfig())
+            self.net = Net()
+            self.post_init()
+
+        def _init_weights(self, module: nn.Module) -> None:
+            pass
+
+        def forward(self, x: torch.Tensor, labels: torch.Tensor) -> dict[str, torch.Tensor]:
+            return self.net(x, labels)
+
+    class SavesOnce(TrainerCallback):
+        def on_save(self, args, state, control, **_):
+            assert args.should_save == (ranks.rank == 0)
+
     def save_models(trainer):
         for folder in (None, "out/final", "elsewhere"):
             trainer.save_model(folder)
         assert not trainer.args.save_on_each_node
 
     with mock.patch.object(TrainingArguments, "local_process_index", 0):  # each rank is the first of its host
-        check_moves(train)
+        check_moves(lambda steps, resumes: train(steps, resumes, Pretrained(), callbacks=[SavesOnce()]))
+        check_copied_together(train)
+        assert len(script_checkpoint.find([Path("out")], 2, None).files) == 2  # each learner counts once in export
         for is_chosen in (False, True):
             move_to(f"models-{is_chosen}", "ab")
             save = (lambda trainer: trainer.save_model("elsewhere")) if is_chosen else save_models
-            train(2, False, then=save, save_on_each_node=is_chosen)
+            train(2, False, Net() if is_chosen else Pretrained(), then=save, save_on_each_node=is_chosen)
             assert Path("elsewhere/model.safetensors").exists() == (is_chosen or ranks.rank == 0)  # it may be shared
         move_to("models-False", "ab")
         assert Path("out/model.safetensors").exists() and Path("out/final/model.safetensors").exists()
@@ -287,6 +324,7 @@ def check_lightning():
         return module.first, flat(module)
 
     check_moves(train)
+    check_copied_together(train)
     move_to("best", "ab")
     trainer = make(2)
     trained = Module()

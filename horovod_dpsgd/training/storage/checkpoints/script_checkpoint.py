@@ -54,10 +54,18 @@ def find(places: list[Path], step: int | None, run: Path | None) -> ScriptCheckp
         raise UserError(f"there is no checkpoint of step {step}")
     files = [newest]
     if newest.name.startswith("learner_"):  # of a framework in a fixed group, where rank 0 writes the framework's file
-        files = [*newest.parent.glob("optimizer.*"), *newest.parent.glob("learner_*.pt")]
+        files = _one_per_learner([*newest.parent.glob("optimizer.*"), *newest.parent.glob("learner_*.pt")])
     elif not ages[newest][1]:
         files = local_files.saved_with(newest, local_files.newest_by_learner(ages).values())
     return ScriptCheckpoint(tuple(files), ages[newest][0], run)
+
+
+def _one_per_learner(paths: list[Path]) -> list[Path]:
+    """Without a shared folder, the framework's file repeats that of the disk's first rank."""
+    by_learner: dict[str | Path, Path] = {}
+    for path in paths:
+        by_learner.setdefault(local_files.decentralized_part(peek(path), str(path)).get("saved_by") or path, path)
+    return list(by_learner.values())
 
 
 def _step(path: Path) -> int:
