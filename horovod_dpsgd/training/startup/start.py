@@ -91,8 +91,12 @@ def prepare(
     return trainer
 
 
+def _has_recipe(folder: Path) -> bool:
+    return os.path.exists(folder / CONFIG)
+
+
 def _holds_run(folder: Path) -> bool:
-    return os.path.exists(folder / CONFIG) and run_folder.has_checkpoint(folder)
+    return _has_recipe(folder) and run_folder.has_checkpoint(folder)
 
 
 def _restore_files(folder: Path, recipe: Recipe, task: Task) -> None:
@@ -207,7 +211,10 @@ def _open_other_disks(folder: Path, recipe: Recipe, disks: Disks, resume: bool, 
     if recipe.shard_model or is_elastic:
         who = "the ranks of an elastic learner" if is_elastic else "the checkpoints of shard_model"
         raise RecipeError(f"{problem}: {who} need --output on a shared file system")
-    disks.by_keepers(lambda: _claim(folder, resume) if ranks.rank else None)
+    is_new = other_disks.is_new_run(folder, disks)
+    disks.by_keepers(lambda: _claim(folder, resume or is_new) if ranks.rank else None)
+    if is_new:
+        disks.by_keepers(lambda: other_disks.set_aside_run(folder) if ranks.rank and _has_recipe(folder) else None)
     if ranks.rank == 0:
         say(f"{problem}, so each host keeps its own checkpoints, and a copy of the model")
 

@@ -28,22 +28,43 @@ class Progress(NamedTuple):
 
     Attributes:
         saved: The step of its newest checkpoint, or -1.
-        ended: The step of its result, or -1. A run need not save checkpoints.
+        ended: The step of its result if that is later, or -1. A run need not save checkpoints.
+        has_events: Whether it has TensorBoard's files, which only rank 0 writes. Otherwise it is a copy.
     """
 
     saved: int
     ended: int
     has_recipe: bool
+    has_events: bool = False
 
     @classmethod
     def of(cls, folder: Path) -> "Progress":
         saved = max(map(manifest.step_of, manifest.folders(folder / "checkpoints")), default=-1)
-        return cls(saved, run_folder.read_result(folder).get("steps", -1), os.path.exists(folder / CONFIG))
+        ended = run_folder.read_result(folder).get("steps", -1)
+        has_events = any(folder.glob("events.out.tfevents.*"))
+        return cls(saved, ended if ended > saved else -1, os.path.exists(folder / CONFIG), has_events)
+
+
+def _is_new_run(progress: dict[int, Progress]) -> bool:
+    has_work = any(each.saved >= 0 or (each.has_recipe and each.has_events) for each in progress.values())
+    return not (has_work or progress[0].has_recipe)
 
 
 def _foremost(progress: dict[int, Progress]) -> int:
     """Return the first of the ranks whose folders have the newest work."""
-    return max(progress, key=progress.__getitem__)
+    return 0 if _is_new_run(progress) else max(progress, key=lambda rank: progress[rank]._replace(has_events=False))
+
+
+def is_new_run(folder: Path, disks: Disks) -> bool:
+    """Return whether rank 0 has no run, and the others at most its copies, without a checkpoint. Collective."""
+    return _is_new_run(disks.by_keepers(partial(Progress.of, folder)))
+
+
+def set_aside_run(folder: Path) -> None:
+    """Rename the files of a run without a checkpoint, since another one takes its folder."""
+    for name in (CONFIG, METRICS, RESULT, INTERRUPTED, frozen_base.FILE):
+        user_files.set_aside(folder / name)
+    best_model.set_aside(folder)
 
 
 def newest_disk(folder: Path, disks: Disks) -> int:
@@ -109,9 +130,7 @@ def _take_description(folder: Path, files: Files) -> None:
     if files.items() <= own.items():
         return
     if own.get(Path(CONFIG)) != files.get(Path(CONFIG)):  # then these may be of another run
-        for name in (CONFIG, METRICS, RESULT, INTERRUPTED, frozen_base.FILE):
-            user_files.set_aside(folder / name)
-        best_model.set_aside(folder)
+        set_aside_run(folder)
     model_folder.remove(folder)
     _write(folder, files)
 

@@ -154,8 +154,18 @@ for name, options in (("parts", "--resume auto"), ("only-best", no_checkpoints))
     before = files(name)
     assert "has already ended" in train(name, options)
     assert files(name) == before
-once(shutil.rmtree, "a/only-best")
-assert "has already ended" in train("only-best", no_checkpoints)
+
+# The first disk decides if no other has more to resume from: a deleted run starts over, a deleted result is made anew
+for number, options in enumerate((no_checkpoints, f"{no_checkpoints} --lr 0.02", no_checkpoints.split("auto")[1]), 1):
+    best = (top / "b/only-best/best.pt").read_bytes()
+    once(shutil.rmtree, "a/only-best")
+    assert "has already ended" not in train("only-best", options)
+    assert heldout("a/only-best") == heldout("b/only-best")
+    assert (top / f"b/only-best/best-earlier-{number}.pt").read_bytes() == best
+refused("only-best already holds a run", "only-best", on=("c", "a"))  # this is no copy
+once(Path.unlink, "a/parts/result.json")
+train("parts", "--resume")
+assert heldout("a/parts") == heldout("shared/run")
 
 # A lost disk is never taken for a new run, and the other's learner can carry on
 for name, lost, left in (("second-gone", "b", "a"), ("first-gone", "a", "b")):
