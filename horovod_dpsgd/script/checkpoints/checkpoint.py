@@ -336,6 +336,8 @@ class Checkpoint:
             path = save(state, batches)
             if path:
                 self._run.note_checkpoint(path, state["step"])
+            if path and self._group:
+                self._group.note_saved(batches)
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             return self._fail(state["step"], str(error))
         return True

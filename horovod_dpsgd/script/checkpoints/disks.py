@@ -1,5 +1,7 @@
 """The checkpoints of a fixed group, whose hosts may have a disk each. The newest wins, whichever disk holds it.
 
+Only one that was deleted from the disk of rank 0 does not: that is how a user starts over, or goes back.
+
 An elastic job needs none of this: each of its learners loads what it has, and `Joining` finds the newest.
 """
 
@@ -86,7 +88,11 @@ class GroupFolder:
 
     def load(self, batches: int) -> Any:
         """Return this rank's state from the newest checkpoint above `batches` on any disk, or None. Collective."""
-        found = self._ask_disks(max(self._ranks.gather(batches, READING)))  # rank 0 alone may have loaded by hand
+        batches = max(self._ranks.gather(batches, READING))  # rank 0 alone may have loaded by hand
+        found = self._ask_disks(batches)
+        if self._discard_deleted(found, found[0].batches if 0 in found else batches):
+            self._state = None
+            found = self._ask_disks(batches)
         if not found:
             return None
         root = max(found, key=lambda rank: found[rank].age)
@@ -100,6 +106,38 @@ class GroupFolder:
             if not self.has_loaded_mean and leader in found and found[leader].is_saved_with(found[root]):
                 source_of[rank] = leader
         return self._take_from(source_of, found)
+
+    def note_saved(self, batches: int) -> None:
+        """Call it after a save, so that a later start can tell whether this checkpoint was deleted."""
+        if self._ranks.rank == 0 and any(self._keeper_of):
+            self._folder.note_saved(batches)
+
+    def _discard_deleted(self, found: dict[int, Found], batches_of_first: int) -> bool:
+        """Put aside the copies of what was deleted from rank 0's disk. Return whether there are any. Collective."""
+        ranks = self._ranks
+        newer = [rank for rank in found if self._keeper_of[rank] and found[rank].batches > batches_of_first]
+        if not newer:
+            return False
+        saved = ranks.by_first(self._folder.saved_by_job)
+        copies = [rank for rank in newer if found[rank].batches <= saved.get(found[rank].job or "", -1)]
+        keepers = {self._keeper_of[rank] for rank in copies}
+
+        def discard() -> None:
+            try:
+                if ranks.rank in keepers:
+                    self._folder.discard_after(batches_of_first if 0 in found else -1)
+            except OSError as error:
+                raise MachineError(f"cannot rename the checkpoints in {self._folder.path}: {error.strerror}") from None
+
+        ranks.all_or_none(discard, READING)
+        if keepers and ranks.rank == 0:
+            log.warning(
+                "checkpoints were deleted from %s on %s, so their copies on %s are renamed to *.discarded",
+                self._folder.path,
+                ranks.hosts[0],
+                ", ".join(dict.fromkeys(ranks.hosts[keeper] for keeper in sorted(keepers))),
+            )
+        return bool(keepers)
 
     def _ask_disks(self, batches: int) -> dict[int, Found]:
         """Load each disk's newest checkpoint on one rank, or on one of each learner if it consists of local files."""

@@ -27,7 +27,7 @@ import torch
 from horovod_dpsgd import upgrade
 from horovod_dpsgd.errors import DataError, MachineError
 from horovod_dpsgd.script.checkpoints import local_files
-from horovod_dpsgd.system import retention
+from horovod_dpsgd.system import retention, witness
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 
 log = logging.getLogger(__name__)
@@ -152,6 +152,20 @@ class CheckpointFolder:
         except UNREADABLE as error:  # a network file system may not show them yet
             log.debug("%s will be received from another rank: %s", names, error)
             return None
+
+    def note_saved(self, batches: int) -> None:
+        """Remember a save outside the folder, for `saved_by_job`."""
+        witness.note_saved(self.path, self._job, batches)
+
+    def saved_by_job(self) -> dict[str, int]:
+        """Return the last count that each job has noted. A checkpoint up to it that is missing was deleted."""
+        return {} if any(self.path.glob("*.damaged")) else witness.saved_in(self.path)
+
+    def discard_after(self, batches: int) -> None:
+        """Rename the checkpoints with a greater count, so that no start finds them. Raises OSError."""
+        for path, count in self._files(local_files.NAME, NAME).items():
+            if count > batches:
+                path.rename(f"{path}.discarded")
 
     def _mean_file(self, batches: int) -> Path:
         return self.path / f"checkpoint-{batches:012d}.pt"

@@ -7,7 +7,9 @@ learner really has. After each event the files themselves say what the next star
 import logging
 import os
 import random
+import shutil
 import sys
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
@@ -17,6 +19,7 @@ import torch
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
+from horovod_dpsgd.system import witness
 
 STARTS = 8
 FOLDER = Path("runs/job")
@@ -157,6 +160,38 @@ def check_hosts_without_the_folder():
     assert ranks.rank or sum("Only the other disks" in line for line in said) == len(said) == 2, said
 
 
+def check_deleting(is_local: bool) -> None:
+    """What is deleted from the first disk stays deleted. What is lost with that disk, or damaged, is resumed."""
+    disk = top / f"deleting-{is_local}-{ranks.rank}"
+    disk.mkdir()
+
+    def first_step_after(change: Callable[[], object], steps: int) -> int:
+        if ranks.rank == 0:
+            change()
+        ranks.barrier()
+        return train(disk, steps, is_local, is_killed=is_local, is_full=False)[0]
+
+    def newest() -> Path:
+        return max(steps_on(disk), key=steps_on(disk).get)
+
+    last = 4 if is_local else 5  # a run of local checkpoints is killed before its final mean
+    train(disk, 7, is_local, False, False)
+    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER), 5) == 0
+    assert any(disk.rglob("*.discarded")) == (ranks.rank > 0)
+    assert first_step_after(lambda: None, 0) == last
+    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER), 5) == 0
+    assert first_step_after(lambda: newest().write_bytes(b""), 0) == last
+    assert first_step_after(lambda: None, 0) == last
+    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER), 5) == 0
+    assert first_step_after(lambda: newest().unlink(), 0) == (2 if is_local else 4)
+    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER.parent), 0) == (2 if is_local else 4)
+
+
+def has_attributes() -> bool:
+    witness.note_saved(top / "probe", "job", 1)
+    return all(ranks.gather(bool(witness.saved_in(top / "probe"))))
+
+
 ranks = dpsgd.init()
 top = Path(sys.argv[1]).absolute()
 said = []
@@ -166,3 +201,6 @@ logging.getLogger("horovod_dpsgd.script.checkpoints").addHandler(handler)
 for seed in map(int, sys.argv[2:]):
     check_history(seed)
 check_hosts_without_the_folder()
+if has_attributes():
+    check_deleting(is_local=False)
+    check_deleting(is_local=True)
