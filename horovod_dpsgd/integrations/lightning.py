@@ -240,13 +240,14 @@ class DecentralizedStrategy(DDPStrategy):
         """The other disks get a checkpoint only here, since rank 0 may call the strategy's `save_checkpoint` alone."""
         saved = self._just_saved
         self._just_saved = None
+        super().barrier(name, *args, **kwargs)
         # After destroy_process_group() Lightning's barrier waits for nobody, so rank 0 may be here alone
         if name == "Trainer.save_checkpoint" and torch.distributed.is_initialized():
-            # A subclass may skip `save_checkpoint` on some ranks
-            have_saved = dpsgd.init().without_timeout().gather(saved is not None, "saving a checkpoint")
+            # A subclass may skip `save_checkpoint` on some ranks. All have arrived, so the stall timeout can apply
+            have_saved = dpsgd.init().gather(saved is not None, "trainer.save_checkpoint()")
             if saved and all(have_saved):
                 self._save_on_other_disks(*saved)
-        super().barrier(name, *args, **kwargs)
+                super().barrier(name, *args, **kwargs)
 
     def _save_on_other_disks(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any) -> None:
         keepers = self._keepers(os.path.dirname(filepath))
