@@ -134,7 +134,8 @@ def check_trainer():
     with mock.patch.object(TrainingArguments, "local_process_index", 0):  # each rank is the first of its host
         check_moves(lambda steps, resumes: train(steps, resumes, Pretrained(), callbacks=[SavesOnce()]))
         check_copied_together(train)
-        assert len(script_checkpoint.find([Path("out")], 2, None).files) == 2  # each learner counts once in export
+        for places, step in ((["out"], 2), (["../a/out", "../b/out"], 4)):  # export counts each learner once
+            assert len(script_checkpoint.find(list(map(Path, places)), step, None).files) == 2
         for is_chosen in (False, True):
             move_to(f"models-{is_chosen}", "ab")
             save = (lambda trainer: trainer.save_model("elsewhere")) if is_chosen else save_models

@@ -12,6 +12,7 @@ from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.training.storage import frozen_base
 
 PATTERNS = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
+OF_FRAMEWORK = ("optimizer.pt", "optimizer.bin", "learner_*.pt")
 
 
 @dataclass(frozen=True)
@@ -54,17 +55,21 @@ def find(places: list[Path], step: int | None, run: Path | None) -> ScriptCheckp
         raise UserError(f"there is no checkpoint of step {step}")
     files = [newest]
     if newest.name.startswith("learner_"):  # of a framework in a fixed group, where rank 0 writes the framework's file
-        files = _one_per_learner([*newest.parent.glob("optimizer.*"), *newest.parent.glob("learner_*.pt")])
+        files = _files_of_framework(newest.parent, places, ages[newest][0])
     elif not ages[newest][1]:
         files = local_files.saved_with(newest, local_files.newest_by_learner(ages).values())
     return ScriptCheckpoint(tuple(files), ages[newest][0], run)
 
 
-def _one_per_learner(paths: list[Path]) -> list[Path]:
-    """Without a shared folder, the framework's file repeats that of the disk's first rank."""
+def _files_of_framework(folder: Path, places: list[Path], step: int) -> list[Path]:
+    """Return one file of each learner, from a checkpoint's folder and from the same one in the other `places`."""
+    others = [place / folder.name if (place / folder.name).is_dir() else place for place in places]
+    paths = [path for pattern in OF_FRAMEWORK for each in (folder, *others) for path in sorted(each.glob(pattern))]
     by_learner: dict[str | Path, Path] = {}
-    for path in paths:
-        by_learner.setdefault(local_files.decentralized_part(peek(path), str(path)).get("saved_by") or path, path)
+    for path in dict.fromkeys(paths):
+        if path.parent == folder or _step(path) == step:
+            # Without a shared folder, the framework's file repeats that of the disk's first rank
+            by_learner.setdefault(local_files.decentralized_part(peek(path), str(path)).get("saved_by") or path, path)
     return list(by_learner.values())
 
 
