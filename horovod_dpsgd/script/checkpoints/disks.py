@@ -118,8 +118,8 @@ class GroupFolder:
         newer = [rank for rank in found if self._keeper_of[rank] and found[rank].batches > batches_of_first]
         if not newer:
             return False
-        saved = ranks.by_first(self._folder.saved_by_job)
-        copies = [rank for rank in newer if found[rank].batches <= saved.get(found[rank].job or "", -1)]
+        was_deleted = self._folder.was_deleted
+        copies = ranks.by_first(lambda: [rank for rank in newer if was_deleted(found[rank].job, found[rank].batches)])
         keepers = {self._keeper_of[rank] for rank in copies}
 
         def discard() -> None:

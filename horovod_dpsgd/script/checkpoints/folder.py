@@ -154,12 +154,12 @@ class CheckpointFolder:
             return None
 
     def note_saved(self, batches: int) -> None:
-        """Remember a save outside the folder, for `saved_by_job`."""
+        """Remember a save outside the folder, for `was_deleted`."""
         witness.note_saved(self.path, self._job, batches)
 
-    def saved_by_job(self) -> dict[str, int]:
-        """Return the last count that each job has noted. A checkpoint up to it that is missing was deleted."""
-        return {} if any(self.path.glob("*.damaged")) else witness.saved_in(self.path)
+    def was_deleted(self, job: str | None, batches: int) -> bool:
+        """Return whether a checkpoint that this folder lacks was saved here, and has not been put aside as damaged."""
+        return batches <= witness.last_saved(self.path, job or "") and not any(self.path.glob("*.damaged"))
 
     def discard_after(self, batches: int) -> None:
         """Rename the checkpoints with a greater count, so that no start finds them. Raises OSError."""

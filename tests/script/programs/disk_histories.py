@@ -19,7 +19,7 @@ import torch
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
-from horovod_dpsgd.system import witness
+from tests.support.attributes import has_attributes
 
 STARTS = 8
 FOLDER = Path("runs/job")
@@ -187,11 +187,6 @@ def check_deleting(is_local: bool) -> None:
     assert first_step_after(lambda: shutil.rmtree(disk / FOLDER.parent), 0) == (2 if is_local else 4)
 
 
-def has_attributes() -> bool:
-    witness.note_saved(top / "probe", "job", 1)
-    return all(ranks.gather(bool(witness.saved_in(top / "probe"))))
-
-
 ranks = dpsgd.init()
 top = Path(sys.argv[1]).absolute()
 said = []
@@ -201,6 +196,6 @@ logging.getLogger("horovod_dpsgd.script.checkpoints").addHandler(handler)
 for seed in map(int, sys.argv[2:]):
     check_history(seed)
 check_hosts_without_the_folder()
-if has_attributes():
+if has_attributes(top):
     check_deleting(is_local=False)
     check_deleting(is_local=True)

@@ -25,6 +25,7 @@ from horovod_dpsgd.training.startup import cli
 from horovod_dpsgd.training.storage import best_model
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from horovod_dpsgd.training.storage.export import saved_model
+from tests.support.attributes import has_attributes
 
 RECIPE = """{task: sines, model: mlp, optimizer: adamw, lr: 0.01, batch_size: 16, topology: matching, compression: 16,
              ranks_per_learner: 2, checkpoint_every: 2, keep: 2, eval_own: false, device: cpu, max_steps: 6}"""
@@ -146,6 +147,15 @@ once(lambda path: path.write_bytes(b""), "b/damaged/checkpoints/step-00000004/le
 for name in ("parts", "damaged"):
     assert "resuming after step 2" in train(name, "--resume --max-steps 6")
     assert heldout(f"a/{name}") == heldout("shared/run")
+
+# Deleting the last checkpoints on the first disk goes back on both
+train("back", "--set keep=3")
+for step in (4, 6):
+    once(shutil.rmtree, f"a/back/checkpoints/step-{step:08d}")
+if has_attributes(top):
+    assert "resuming after step 2" in train("back", "--resume")
+    assert heldout("a/back") == heldout("shared/run")
+    assert (top / "b/back/checkpoints/step-00000006-earlier-1").is_dir()
 
 # A command that trains nothing changes nothing, also if the run has no checkpoint
 no_checkpoints = "--resume auto --set checkpoint_every=0 --set checkpoint_at_end=false --set eval_every=2"

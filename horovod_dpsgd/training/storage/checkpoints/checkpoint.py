@@ -28,7 +28,7 @@ import torch
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.system import retention
+from horovod_dpsgd.system import retention, witness
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync
 from horovod_dpsgd.terminal.progress import say
@@ -109,6 +109,8 @@ def save(
     manifest = Manifest(unfinished, step, learners.size, {}, data or {}, is_temporary, *layout, lineage=lineage)
     _write_manifests(manifest, written, failures)
     failures.attempt_by_keepers(partial(_put_in_place, unfinished, final))
+    if learners.rank == 0 and not disks.is_shared and 0 not in failures.ranks:
+        witness.note_saved(folder, lineage.branch, step)
     # Only now, because an exact resume needs a step that every disk has
     failures.attempt_by_keepers(partial(delete_surplus, last_good if failures.ranks else None))
     if failures.ranks:

@@ -1,7 +1,7 @@
 """Find the checkpoint from which a fixed group resumes: the newest that any of its disks holds.
 
 If files of it are missing, the job goes back to the one before only if it would compute the same again, as after a kill
-in the middle of a save. Anything else needs the user's consent.
+in the middle of a save. Anything else needs the user's consent, which deleting on the disk of rank 0 also gives.
 """
 
 from collections.abc import Callable
@@ -14,6 +14,8 @@ from typing import NamedTuple
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import witness
+from horovod_dpsgd.training.storage import user_files
 from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, folder_of, folders, step_of
 
 Say = Callable[[str], None]
@@ -38,6 +40,8 @@ def for_job(folder: Path, disks: Disks, say: Say, may_average: bool, members: li
     Args:
         members: The ranks of each learner of the job.
     """
+    if not (disks.is_shared or may_average):
+        _set_aside_deleted(folder, disks)
     manifest = find(folder, disks, say, may_average)
     if not manifest:
         return None
@@ -46,6 +50,23 @@ def for_job(folder: Path, disks: Disks, say: Say, may_average: bool, members: li
         advice = "--resume-average starts them from the mean"
         raise RecipeError(f"{_who_has_what(folder, disks)}{manifest.folder} {problem} {advice}")
     return manifest
+
+
+def _set_aside_deleted(folder: Path, disks: Disks) -> None:
+    """Go back on all disks if the last checkpoints were deleted from that of rank 0. Collective."""
+    steps_of_first = disks.by_keepers(partial(_steps, folder))[0]
+    if not steps_of_first:
+        return
+
+    def later() -> list[Path]:
+        return [path for path in folders(folder) if step_of(path) > steps_of_first[0]]
+
+    def was_deleted(newest: Manifest | str) -> bool:
+        return isinstance(newest, Manifest) and newest.step <= witness.last_saved(folder, newest.lineage.branch)
+
+    newest_of = disks.by_keepers(lambda: next(map(_read, later()), ""))
+    keepers = disks.learners.by_first(lambda: [keeper for keeper in newest_of if was_deleted(newest_of[keeper])])
+    disks.by_keepers(lambda: list(map(user_files.set_aside, later())) if disks.learners.rank in keepers else None)
 
 
 def _misfit(manifest: Manifest, ranks: Learners, members: list[list[int]]) -> str:
