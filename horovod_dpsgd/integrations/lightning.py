@@ -334,7 +334,10 @@ class DecentralizedStrategy(DDPStrategy):
     def _own_file(self, path: str | Path) -> str:
         if os.path.islink(path):  # last.ckpt may be a link
             path = os.path.realpath(path)
-        return os.path.join(os.path.dirname(path), f"learner_{self.global_rank}", os.path.basename(path))
+        folder, name = os.path.split(path)
+        if self.is_global_zero:  # scripts search this disk for the newest *.ckpt
+            return os.path.join(folder, ".learner_0", f"{name}.state")
+        return os.path.join(folder, f"learner_{self.global_rank}", name)
 
 
 for name in sys.modules.keys() & PACKAGES:  # LightningCLI checks the class that a configuration names

@@ -3,6 +3,8 @@
 A rank's working directory stands for its host's disk.
 """
 
+import contextlib
+import io
 import logging
 import os
 import shutil
@@ -134,8 +136,10 @@ def check_trainer():
     with mock.patch.object(TrainingArguments, "local_process_index", 0):  # each rank is the first of its host
         check_moves(lambda steps, resumes: train(steps, resumes, Pretrained(), callbacks=[SavesOnce()]))
         check_copied_together(train)
-        for places, step in ((["out"], 2), (["../a/out", "../b/out"], 4)):  # export counts each learner once
-            assert len(script_checkpoint.find(list(map(Path, places)), step, None).files) == 2
+        for places, step, learners in ((["out"], 2, 2), (["../a/out", "../b/out"], 4, 2), (["out"], 4, 1)):
+            with contextlib.redirect_stderr(io.StringIO()) as warning:  # export counts each learner once
+                assert len(script_checkpoint.find(list(map(Path, places)), step, None).files) == learners
+            assert ("only 1 of 2 ranks" in warning.getvalue()) == (learners == 1)
         for is_chosen in (False, True):
             move_to(f"models-{is_chosen}", "ab")
             save = (lambda trainer: trainer.save_model("elsewhere")) if is_chosen else save_models
@@ -326,6 +330,7 @@ def check_lightning():
 
     check_moves(train)
     check_copied_together(train)
+    assert {path.parent.name for path in (top / "uncopied/a").rglob("*.ckpt")} == {"out"}  # each is a whole one
     move_to("best", "ab")
     trainer = make(2)
     trained = Module()

@@ -1,5 +1,6 @@
 """Read what `checkpointing()` or a framework has saved: in a user's script, or in an elastic run of a recipe."""
 
+import re
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,10 +10,12 @@ from torch import Tensor
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.system.checkpoint_files import damage, peek
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.storage import frozen_base
 
 PATTERNS = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
 OF_FRAMEWORK = ("optimizer.pt", "optimizer.bin", "learner_*.pt")
+SAVED_BY = re.compile(r"learner \d+ of (?P<learners>\d+)")
 
 
 @dataclass(frozen=True)
@@ -70,6 +73,12 @@ def _files_of_framework(folder: Path, places: list[Path], step: int) -> list[Pat
         if path.parent == folder or _step(path) == step:
             # Without a shared folder, the framework's file repeats that of the disk's first rank
             by_learner.setdefault(local_files.decentralized_part(peek(path), str(path)).get("saved_by") or path, path)
+    saved_by = SAVED_BY.match(str(next(iter(by_learner))))
+    if saved_by and len(by_learner) < int(saved_by["learners"]):
+        say(
+            f"warning: {folder} has the files of only {len(by_learner)} of {saved_by['learners']} ranks, so this is "
+            "their mean. For the mean of all, give the folder of each host"
+        )
     return list(by_learner.values())
 
 
