@@ -30,22 +30,23 @@ def recipe_of(argv: Sequence[str], recipe_folder: Path) -> Recipe:
 
 
 def read_recipe(
-    args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool = False, of_job: str = ""
+    args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool = False, of_job: str | None = ""
 ) -> Recipe:
     """Return the recipe of a command line; a resumed run has the one in its folder by default.
 
     Args:
-        of_job: The recipe that other hosts of the job have, which stands in for that file.
+        of_job: The recipe that other hosts of the job have, which stands in for that file. None if the job has no run
+            to resume, whatever is left in this host's folder.
     """
     if args.resume_average and not args.resume:
         raise RecipeError("--resume-average needs --resume")
     if args.resume and args.output is None:
         raise RecipeError("--resume needs --output, the folder of the run to resume")
-    nothing_there = args.resume == "auto" and not os.path.exists(args.output / CONFIG)
+    nothing_there = args.resume == "auto" and (of_job is None or not os.path.exists(args.output / CONFIG))
     if not args.resume or (nothing_there and not of_job):
         recipe = _of_new_run(args, recipe_folder, default, elsewhere)
     else:
-        recipe = _of_resumed_run(args, recipe_folder, of_job)
+        recipe = _of_resumed_run(args, recipe_folder, of_job or "")
     if args.topology and "topology" not in ALGORITHMS[recipe.algo].takes:
         raise RecipeError(f"--topology applies to {taking('topology')}: {recipe.algo} averages over all learners")
     if "checkpoint_minutes" not in recipe.model_fields_set and (recipe.checkpoint_every or recipe.checkpoint_at_end):

@@ -60,7 +60,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     with _reporting_errors():
         args = parser(description, default_recipe, recipe_folder, tasks).parse_args()
 
-    def checked_recipe(of_job: str = "") -> Recipe:
+    def checked_recipe(of_job: str | None = "") -> Recipe:
         recipe = read_recipe(args, recipe_folder, default_recipe, of_job=of_job)
         if recipe.task not in tasks:
             raise RecipeError(f"unknown task {recipe.task!r}: choose one of {', '.join(tasks)}")

@@ -72,11 +72,12 @@ def newest_disk(folder: Path, disks: Disks) -> int:
     return _foremost(disks.by_keepers(partial(Progress.of, folder)))
 
 
-def stored_recipe(folder: Path, learners: Learners) -> tuple[str, str]:
+def stored_recipe(folder: Path, learners: Learners) -> tuple[str | None, str]:
     """Return the run's recipe, which is that of the folder with the newest work. Collective.
 
     Returns:
-        Its text, or "" if this rank's folder has the same. And its host, or "" if all folders have the same.
+        Its text, "" if this rank's folder has the same, or None if the job has no run to resume.
+        And its host, or "" if all folders have the same.
     """
     own = ""
     with suppress(OSError, ValueError):  # it is reported when the recipe is read
@@ -84,6 +85,8 @@ def stored_recipe(folder: Path, learners: Learners) -> tuple[str, str]:
     progress = Progress.of(folder) if own else Progress(-1, -1, False)
     source = _foremost(dict(enumerate(learners.gather(progress))))
     text = str(learners.broadcast(own, source))
+    if not text and not learners.broadcast(os.path.exists(folder / CONFIG)):
+        return None, ""
     is_everywhere = all(learners.gather(text == own))
     return "" if text == own else text, "" if is_everywhere else learners.hosts[source]
 

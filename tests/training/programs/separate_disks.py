@@ -153,7 +153,7 @@ train("back", "--set keep=3")
 for step in (4, 6):
     once(shutil.rmtree, f"a/back/checkpoints/step-{step:08d}")
 if has_attributes(top):
-    assert "resuming after step 2" in train("back", "--resume")
+    assert "resuming after step 2" in train("back", "--resume --resume-average")
     assert heldout("a/back") == heldout("shared/run")
     assert (top / "b/back/checkpoints/step-00000006-earlier-1").is_dir()
 

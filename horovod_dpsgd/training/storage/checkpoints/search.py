@@ -40,7 +40,7 @@ def for_job(folder: Path, disks: Disks, say: Say, may_average: bool, members: li
     Args:
         members: The ranks of each learner of the job.
     """
-    if not (disks.is_shared or may_average):
+    if not disks.is_shared:
         _set_aside_deleted(folder, disks)
     manifest = find(folder, disks, say, may_average)
     if not manifest:
