@@ -1,6 +1,6 @@
 """Remember outside a folder what was saved in it, to tell a deleted checkpoint from a lost disk.
 
-The note is an extended attribute of the folder's parent, which outlives the folder but not the disk, and takes no name
+The note is an extended attribute of the folders above it, which outlive it but not the disk, and takes no name
 from the user. Where there are no such attributes, nothing is known to be deleted.
 """
 
@@ -8,32 +8,32 @@ import hashlib
 import json
 import logging
 import os
+from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 
 log = logging.getLogger(__name__)
 
 ATTRIBUTE = "user.horovod_dpsgd.saved"
+LEVELS = 2  # of folders above it, since checkpoints are often deleted with the rest of a run's output
 NOTES = 32  # the latest ones stay. On ext4, all attributes of a folder share 4 KB
 
 
 def note_saved(folder: Path, job: str, count: int) -> None:
     """Note that `job` has saved a checkpoint with this count in `folder`, in place of its earlier note."""
-    parent = _parent(folder)
-    if parent is None:
-        return
-    key = _key(folder, job)
-    others = [note for note in _notes(parent).items() if note[0] != key]
-    latest = dict([*others, (key, count)][-NOTES:])
-    try:
-        os.setxattr(parent, ATTRIBUTE, json.dumps(latest).encode())
-    except OSError as error:
-        log.debug("cannot note the checkpoint on %s: %s", parent, error)
+    for parent, key in _places(folder, job):
+        others = [note for note in _notes(parent).items() if note[0] != key]
+        latest = dict([*others, (key, count)][-NOTES:])
+        try:
+            os.setxattr(parent, ATTRIBUTE, json.dumps(latest).encode())
+        except OSError as error:
+            log.debug("cannot note the checkpoint on %s: %s", parent, error)
 
 
 def last_saved(folder: Path, job: str) -> int:
     """Return the count that `job` has last noted for `folder`, or -1."""
-    parent = _parent(folder)
-    return _notes(parent).get(_key(folder, job), -1) if parent else -1
+    counts = (_notes(parent).get(key) for parent, key in _places(folder, job))
+    return next((count for count in counts if count is not None), -1)
 
 
 def _notes(parent: Path) -> dict[str, int]:
@@ -44,13 +44,13 @@ def _notes(parent: Path) -> dict[str, int]:
         return {}
 
 
-def _key(folder: Path, job: str) -> str:
-    """Its length is fixed, since the room for attributes is."""
-    name = os.path.basename(os.path.realpath(folder))
-    return hashlib.sha256(os.fsencode(f"{name}/{job}")).hexdigest()[:16]
-
-
-def _parent(folder: Path) -> Path | None:
-    """Return None if the parent is on another disk, as that of a scratch volume is, or cannot have attributes."""
+def _places(folder: Path, job: str) -> Iterator[tuple[Path, str]]:
+    """Yield the folders that hold the note, the nearest first, each with the note's key, whose length is fixed."""
+    if not hasattr(os, "setxattr"):
+        return
     path = Path(os.path.realpath(folder))
-    return path.parent if hasattr(os, "setxattr") and not os.path.ismount(path) else None
+    for inner, parent in list(pairwise((path, *path.parents)))[:LEVELS]:
+        # A scratch volume is lost without its parent, and no script deletes its own working directory
+        if os.path.ismount(inner) or inner == Path(os.path.realpath(os.curdir)):
+            return
+        yield parent, hashlib.sha256(os.fsencode(path.relative_to(parent) / job)).hexdigest()[:16]

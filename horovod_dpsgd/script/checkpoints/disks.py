@@ -1,6 +1,6 @@
 """The checkpoints of a fixed group, whose hosts may have a disk each. The newest wins, whichever disk holds it.
 
-Only one that was deleted from the disk of rank 0 does not: that is how a user starts over, or goes back.
+Only a mean that was deleted from the disk of rank 0 does not: that is how a user starts over, or goes back.
 
 An elastic job needs none of this: each of its learners loads what it has, and `Joining` finds the newest.
 """
@@ -63,6 +63,8 @@ class GroupFolder:
         self._keeper_of = ranks.gather(self._find_keeper([not problem for problem in problems]))
         self._is_keeper = self._keeper_of[ranks.rank] == ranks.rank
         self.is_writer = self._is_keeper and self._is_writable
+        # If the ranks name their folders differently, deleting one says nothing about the others
+        self._has_copies = any(self._keeper_of) and len(set(ranks.gather(folder.path.name))) == 1
         learner_of = ranks.gather(learner)
         self._leader_of = [learner_of.index(each) for each in learner_of]
         warn_if_lost_at_requeue(folder.path, ranks)
@@ -109,13 +111,14 @@ class GroupFolder:
 
     def note_saved(self, batches: int) -> None:
         """Call it after a save, so that a later start can tell whether this checkpoint was deleted."""
-        if self._ranks.rank == 0 and any(self._keeper_of):
+        if self._ranks.rank == 0 and self._has_copies:
             self._folder.note_saved(batches)
 
     def _discard_deleted(self, found: dict[int, Found], batches_of_first: int) -> bool:
         """Put aside the copies of what was deleted from rank 0's disk. Return whether there are any. Collective."""
         ranks = self._ranks
-        newer = [rank for rank in found if self._keeper_of[rank] and found[rank].batches > batches_of_first]
+        means = [rank for rank in found if self._keeper_of[rank] and found[rank].is_mean]  # local files are no copies
+        newer = [rank for rank in means if found[rank].batches > batches_of_first]
         if not newer:
             return False
         was_deleted = self._folder.was_deleted

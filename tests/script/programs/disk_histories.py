@@ -160,31 +160,37 @@ def check_hosts_without_the_folder():
     assert ranks.rank or sum("Only the other disks" in line for line in said) == len(said) == 2, said
 
 
-def check_deleting(is_local: bool) -> None:
-    """What is deleted from the first disk stays deleted. What is lost with that disk, or damaged, is resumed."""
-    disk = top / f"deleting-{is_local}-{ranks.rank}"
+def check_deleting() -> None:
+    """A mean that is deleted from the first disk stays deleted. What is lost with that disk, or damaged, is resumed."""
+    disk = top / f"deleting-{ranks.rank}"
     disk.mkdir()
 
-    def first_step_after(change: Callable[[], object], steps: int) -> int:
+    def first_step_after(change: Callable[[], object], steps: int, is_local: bool = False) -> int:
         if ranks.rank == 0:
             change()
         ranks.barrier()
         return train(disk, steps, is_local, is_killed=is_local, is_full=False)[0]
 
+    def delete_folder() -> None:
+        shutil.rmtree(disk / FOLDER)
+
+    def replace_disk() -> None:
+        shutil.rmtree(disk)
+        disk.mkdir()
+
     def newest() -> Path:
         return max(steps_on(disk), key=steps_on(disk).get)
 
-    last = 4 if is_local else 5  # a run of local checkpoints is killed before its final mean
-    train(disk, 7, is_local, False, False)
-    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER), 5) == 0
+    train(disk, 7, is_local=True, is_killed=False, is_full=False)
+    assert first_step_after(delete_folder, 5) == 0
     assert any(disk.rglob("*.discarded")) == (ranks.rank > 0)
-    assert first_step_after(lambda: None, 0) == last
-    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER), 5) == 0
-    assert first_step_after(lambda: newest().write_bytes(b""), 0) == last
-    assert first_step_after(lambda: None, 0) == last
-    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER), 5) == 0
-    assert first_step_after(lambda: newest().unlink(), 0) == (2 if is_local else 4)
-    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER.parent), 0) == (2 if is_local else 4)
+    assert first_step_after(lambda: newest().write_bytes(b""), 0) == 5
+    assert first_step_after(lambda: None, 0) == 5
+    assert first_step_after(delete_folder, 5) == 0
+    assert first_step_after(lambda: newest().unlink(), 0) == 4
+    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER.parent), 5) == 0
+    assert first_step_after(replace_disk, 4, is_local=True) == 5
+    assert first_step_after(delete_folder, 0, is_local=True) == 8  # the other learners' files are no copies
 
 
 ranks = dpsgd.init()
@@ -197,5 +203,4 @@ for seed in map(int, sys.argv[2:]):
     check_history(seed)
 check_hosts_without_the_folder()
 if has_attributes(top):
-    check_deleting(is_local=False)
-    check_deleting(is_local=True)
+    check_deleting()
