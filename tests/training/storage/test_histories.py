@@ -9,11 +9,12 @@ import json
 import os
 import random
 import re
+import shutil
 import threading
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count
+from itertools import count, product
 from pathlib import Path
 
 import pytest
@@ -164,6 +165,17 @@ def test_no_start_loses_a_step_that_a_disk_holds(tmp_path, soak):
         print("seed", seed)
         play(seed, tmp_path / str(seed), seen)
     assert seen.keys() >= {"refused", "repeated a save", "on another disk", "resumed"}, seen
+
+
+def test_a_step_that_the_first_disk_had_no_room_for_is_not_taken_for_deleted(tmp_path):
+    folders = [tmp_path / name / "checkpoints" for name in "ab"]
+    run_job(["host1", "host2"], Start(folders, False, keep=3, saves=3, full={}))
+    for folder, step in product(folders, (20, 30)):
+        shutil.rmtree(folder / f"step-{step:08d}")
+    run_job(["host1", "host2"], Start(folders, False, keep=3, saves=1, full={folders[0]: 0}))
+    start = Start(folders, True, keep=3, saves=0, full={})
+    run_job(["host1", "host2"], start)
+    assert start.resumed == 20
 
 
 def test_a_part_is_not_given_up_for_a_checkpoint_of_other_hosts_of_the_same_names(tmp_path):
