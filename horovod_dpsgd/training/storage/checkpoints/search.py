@@ -66,7 +66,13 @@ def _set_aside_deleted(folder: Path, disks: Disks) -> None:
 
     newest_of = disks.by_keepers(lambda: next(map(_read, later()), ""))
     keepers = disks.learners.by_first(lambda: [keeper for keeper in newest_of if was_deleted(newest_of[keeper])])
-    disks.by_keepers(lambda: list(map(user_files.set_aside, later())) if disks.learners.rank in keepers else None)
+
+    def set_aside() -> None:
+        if disks.learners.rank in keepers:
+            for path in later():
+                user_files.set_aside(path)
+
+    disks.by_keepers(set_aside)
 
 
 def _misfit(manifest: Manifest, ranks: Learners, members: list[list[int]]) -> str:
