@@ -29,7 +29,7 @@ from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.integrations import disks, process_group, warn_if_older
 from horovod_dpsgd.integrations.mean import Mean
-from horovod_dpsgd.integrations.resuming import load_own, needs_own
+from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.pytorch import scaler
@@ -117,7 +117,7 @@ class DecentralizedStrategy(DDPStrategy):
         self.mean = Mean()
         self._resumed_from: str | Path | None = None
         self._is_resuming = False  # whether all ranks are about to load a checkpoint
-        self._keepers_of: dict[str, list[int]] = {}  # by folder: the first rank of each disk
+        self._is_keeper_of: dict[str, bool] = {}  # by folder: whether this rank is the first of its disk
         self._just_saved: tuple[dict[str, Any], str | Path, Any] | None = None  # until the next barrier
 
     # Ranks and devices
@@ -228,11 +228,7 @@ class DecentralizedStrategy(DDPStrategy):
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
         super().save_checkpoint(checkpoint, filepath, storage_options)
         self._just_saved = (checkpoint, filepath, storage_options)
-        if not self.is_global_zero:
-            self._save_own(checkpoint, filepath, storage_options)
-
-    def _save_own(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any) -> None:
-        if "optimizer_states" in checkpoint:
+        if not self.is_global_zero and "optimizer_states" in checkpoint:
             state = {"optimizer_states": checkpoint["optimizer_states"]}
             self.checkpoint_io.save_checkpoint(state, self._own_file(filepath), storage_options)
 
@@ -250,34 +246,30 @@ class DecentralizedStrategy(DDPStrategy):
                 super().barrier(name, *args, **kwargs)
 
     def _save_on_other_disks(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any) -> None:
-        keepers = self._keepers(os.path.dirname(filepath))
-        if self.is_global_zero and len(keepers) > 1:  # a copy of another disk's checkpoint may replace this one
-            self._save_own(checkpoint, filepath, storage_options)
-        elif self.global_rank in keepers[1:]:
+        if self._is_keeper(os.path.dirname(filepath)) and not self.is_global_zero:
             self.checkpoint_io.save_checkpoint(checkpoint, filepath, storage_options)
 
-    def _keepers(self, folder: str) -> list[int]:
-        """Return the first rank of each disk. Collective."""
+    def _is_keeper(self, folder: str) -> bool:
+        """Return whether this rank is the first of those that see the same folder. Collective."""
         ranks = dpsgd.init().without_timeout()
-        if not all(ranks.gather(folder in self._keepers_of, "saving a checkpoint")):  # a name may hold the time
-            self._keepers_of[folder] = [0]
+        if not all(ranks.gather(folder in self._is_keeper_of, "saving a checkpoint")):  # a name may hold the time
+            self._is_keeper_of[folder] = self.is_global_zero
             try:
                 if self.world_size > 1 and "://" not in folder:  # all hosts see the same remote storage
                     path = Path(os.path.expanduser(folder))  # as Lightning does
-                    self._keepers_of[folder] = Disks.find(path, ranks).keepers
+                    self._is_keeper_of[folder] = Disks.find(path, ranks).is_keeper
                     warn_if_lost_at_requeue(path, ranks)
             except RecipeError as error:
                 if self.is_global_zero:
                     log.warning("%s. Only the disk of rank 0 gets the model", error)
-        return self._keepers_of[folder]
+        return self._is_keeper_of[folder]
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
-        other_keepers = self._keepers_of.get(os.path.dirname(filepath), [])[1:]
-        if other_keepers or not self.is_global_zero:
+        if not self.is_global_zero:
             self.checkpoint_io.remove_checkpoint(self._own_file(filepath))
-        if self.global_rank in other_keepers:
-            self.checkpoint_io.remove_checkpoint(filepath)
+            if self._is_keeper_of.get(os.path.dirname(filepath)):
+                self.checkpoint_io.remove_checkpoint(filepath)
 
     def setup_environment(self) -> None:
         super().setup_environment()
@@ -326,7 +318,7 @@ class DecentralizedStrategy(DDPStrategy):
         self._begin()
         super().load_optimizer_state_dict(checkpoint)
         states = None
-        if needs_own(self.mean.optimizers, self.global_rank) and self._resumed_from is not None:
+        if not self.is_global_zero and self._resumed_from is not None:
             with suppress(FileNotFoundError):  # saved by fewer learners, or on another disk
                 states = self.checkpoint_io.load_checkpoint(self._own_file(self._resumed_from))["optimizer_states"]
         load_own(self.mean.optimizers, states, dpsgd.init().without_timeout())
@@ -334,10 +326,7 @@ class DecentralizedStrategy(DDPStrategy):
     def _own_file(self, path: str | Path) -> str:
         if os.path.islink(path):  # last.ckpt may be a link
             path = os.path.realpath(path)
-        folder, name = os.path.split(path)
-        if self.is_global_zero:  # scripts search this disk for the newest *.ckpt
-            return os.path.join(folder, ".learner_0", f"{name}.state")
-        return os.path.join(folder, f"learner_{self.global_rank}", name)
+        return os.path.join(os.path.dirname(path), f"learner_{self.global_rank}", os.path.basename(path))
 
 
 for name in sys.modules.keys() & PACKAGES:  # LightningCLI checks the class that a configuration names

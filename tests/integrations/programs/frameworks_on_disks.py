@@ -72,7 +72,7 @@ def check_moves(train):
     assert train(10, True)[0] == 8
 
 
-def check_copied_together(train: Callable[..., tuple[int, torch.Tensor]]) -> None:
+def resumes_exactly_from_copies(train: Callable[..., tuple[int, torch.Tensor]]) -> bool:
     """Up to 0.12.0, a resume needed all files on each disk. The second disk's may replace those of the first."""
     move_to("uncopied", "ab")
     _, uninterrupted = train(4, False)
@@ -83,7 +83,7 @@ def check_copied_together(train: Callable[..., tuple[int, torch.Tensor]]) -> Non
         shutil.copytree("../b", ".", dirs_exist_ok=True)
         shutil.copytree(".", "../b", dirs_exist_ok=True)
     ranks.barrier()
-    assert torch.equal(train(4, True)[1], uninterrupted)
+    return torch.equal(train(4, True)[1], uninterrupted)
 
 
 def check_trainer():
@@ -135,7 +135,7 @@ def check_trainer():
 
     with mock.patch.object(TrainingArguments, "local_process_index", 0):  # each rank is the first of its host
         check_moves(lambda steps, resumes: train(steps, resumes, Pretrained(), callbacks=[SavesOnce()]))
-        check_copied_together(train)
+        assert resumes_exactly_from_copies(train)
         for places, step, learners in ((["out"], 2, 2), (["../a/out", "../b/out"], 4, 2), (["out"], 4, 1)):
             with contextlib.redirect_stderr(io.StringIO()) as warning:  # export counts each learner once
                 assert len(script_checkpoint.find(list(map(Path, places)), step, None).files) == learners
@@ -329,8 +329,9 @@ def check_lightning():
         return module.first, flat(module)
 
     check_moves(train)
-    check_copied_together(train)
-    assert {path.parent.name for path in (top / "uncopied/a").rglob("*.ckpt")} == {"out"}  # each is a whole one
+    assert not resumes_exactly_from_copies(train)
+    check_warning("came from another host")
+    assert all(path.is_file() for path in (top / "uncopied/a/out").iterdir())  # scripts take the newest of them
     move_to("best", "ab")
     trainer = make(2)
     trained = Module()
