@@ -1,7 +1,7 @@
-"""Remember outside a folder what was saved in it, to tell a deleted checkpoint from a lost disk.
+"""Remember what was saved in a folder, to tell a deleted checkpoint from a lost disk.
 
-The note is an extended attribute of the folders above it, which outlive it but not the disk, and takes no name
-from the user. Where there are no such attributes, nothing is known to be deleted.
+The note is an extended attribute of the folder and of those above it. It outlives the files but not the disk, and
+takes no name from the user. Where there are no such attributes, nothing is known to be deleted.
 """
 
 import hashlib
@@ -9,7 +9,6 @@ import json
 import logging
 import os
 from collections.abc import Iterator
-from itertools import pairwise
 from pathlib import Path
 
 log = logging.getLogger(__name__)
@@ -21,26 +20,26 @@ NOTES = 32  # the latest ones stay. On ext4, all attributes of a folder share 4 
 
 def note_saved(folder: Path, job: str, count: int) -> None:
     """Note that `job` has saved a checkpoint with this count in `folder`, in place of its earlier note."""
-    for parent, key in _places(folder, job):
-        others = [note for note in _notes(parent).items() if note[0] != key]
+    for place, key in _places(folder, job):
+        others = [note for note in _notes(place).items() if note[0] != key]
         latest = dict([*others, (key, count)][-NOTES:])
         try:
-            os.setxattr(parent, ATTRIBUTE, json.dumps(latest).encode())
+            os.setxattr(place, ATTRIBUTE, json.dumps(latest).encode())
         except OSError as error:
-            log.debug("cannot note the checkpoint on %s: %s", parent, error)
+            log.debug("cannot note the checkpoint on %s: %s", place, error)
 
 
 def last_saved(folder: Path, job: str) -> int:
     """Return the count that `job` has last noted for `folder`, or -1."""
-    counts = (_notes(parent).get(key) for parent, key in _places(folder, job))
+    counts = (_notes(place).get(key) for place, key in _places(folder, job))
     return next((count for count in counts if count is not None), -1)
 
 
-def _notes(parent: Path) -> dict[str, int]:
+def _notes(place: Path) -> dict[str, int]:
     try:
-        return dict(json.loads(os.getxattr(parent, ATTRIBUTE)))
+        return dict(json.loads(os.getxattr(place, ATTRIBUTE)))
     except OSError as error:
-        log.debug("%s has no note of checkpoints: %s", parent, error)
+        log.debug("%s has no note of checkpoints: %s", place, error)
         return {}
 
 
@@ -49,8 +48,8 @@ def _places(folder: Path, job: str) -> Iterator[tuple[Path, str]]:
     if not hasattr(os, "setxattr"):
         return
     path = Path(os.path.realpath(folder))
-    for inner, parent in list(pairwise((path, *path.parents)))[:LEVELS]:
-        # A scratch volume is lost without its parent, and no script deletes its own working directory
-        if os.path.ismount(inner) or inner == Path(os.path.realpath(os.curdir)):
+    for place in (path, *path.parents[:LEVELS]):
+        yield place, hashlib.sha256(os.fsencode(path.relative_to(place) / job)).hexdigest()[:16]
+        # A scratch volume, and the working directory of a job, can be lost without their parents
+        if os.path.ismount(place) or place == Path(os.path.realpath(os.curdir)):
             return
-        yield parent, hashlib.sha256(os.fsencode(path.relative_to(parent) / job)).hexdigest()[:16]

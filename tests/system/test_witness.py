@@ -41,3 +41,11 @@ def test_nothing_is_known_without_attributes(folder, monkeypatch):
     monkeypatch.setattr(os, "setxattr", refuse)
     witness.note_saved(folder, "job", 1)
     assert witness.last_saved(folder, "job") == -1
+
+
+def test_the_working_directory_keeps_its_own_notes(folder, monkeypatch):
+    folder.mkdir()
+    monkeypatch.chdir(folder)
+    witness.note_saved(folder, "job", 1)
+    assert witness.last_saved(folder, "job") == 1
+    assert witness.ATTRIBUTE not in os.listxattr(folder.parent)

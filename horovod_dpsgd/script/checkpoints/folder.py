@@ -154,7 +154,7 @@ class CheckpointFolder:
             return None
 
     def note_saved(self, batches: int) -> None:
-        """Remember a save outside the folder, for `was_deleted`."""
+        """Remember a save beyond its file, for `was_deleted`."""
         witness.note_saved(self.path, self._job, batches)
 
     def was_deleted(self, job: str | None, batches: int) -> bool:
