@@ -68,6 +68,13 @@ def test_frameworks_resume_from_the_newest_of_separate_disks(mpirun, tmp_path):
     mpirun(2, find_program("frameworks_on_disks.py"), tmp_path, "trainer", "accelerate", "lightning")
 
 
+@pytest.mark.mpi
+def test_a_save_by_rank_0_alone_under_lightning_ends_at_the_stall_timeout(mpirun, tmp_path):
+    pytest.importorskip("lightning")
+    done = mpirun(2, find_program("lone_save.py"), tmp_path, status=1)
+    assert re.search(r"StallError: .*trainer\.save_checkpoint\(\)", done.stderr)
+
+
 @pytest.mark.parametrize(("labels", "divisor"), [([-100, -100], 1), ([3, 4], 2)])
 def test_trainer_never_divides_a_loss_by_zero_labels(tmp_path, labels, divisor):
     pytest.importorskip("accelerate")
