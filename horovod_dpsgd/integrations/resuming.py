@@ -6,10 +6,8 @@ from typing import Any
 from horovod_dpsgd import upgrade
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
+from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, LearnerName
 from horovod_dpsgd.script.warnings import log
-
-FIRST = "learner 0 "  # begins the name of the learner whose state a framework saves on rank 0's disk
 
 
 def needs_own(optimizers: Sequence[DecentralizedOptimizer], rank: int) -> bool:
@@ -43,7 +41,8 @@ def load_own(
         has_own, saved_by = zip(*(ranks.gather(answer, "resuming") if ranks else [answer]), strict=True)
         if not all(has_own):
             state_sync.follow_first(saved_by[0])  # each disk's checkpoint may have the state of another learner
-            if ranks and ranks.rank == 0 and not (saved_by[0] or FIRST).startswith(FIRST):
+            first = LearnerName.parse(saved_by[0])
+            if ranks and ranks.rank == 0 and first and first.rank > 0:
                 log.warning("warning: this checkpoint came from another host, so all resume from one learner's state")
         elif is_own:
             optimizer.load_state_dict(state)

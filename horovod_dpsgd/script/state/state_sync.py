@@ -4,6 +4,7 @@ A script may load its checkpoint before or after it wraps the optimizer, and on 
 Horovod, on rank 0 alone. So the learners agree on the state again when the first step begins.
 """
 
+import re
 from collections import deque
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple
@@ -83,6 +84,23 @@ def note_closed(model: nn.Module) -> None:
         _closed[module] = {key: closed[key] for key in own if key in closed}
 
 
+class LearnerName(NamedTuple):
+    """The parts of `Loaded.name`, which a state holds as "saved_by". A job's learners differ only in their rank."""
+
+    rank: int
+    size: int
+    topology: str
+
+    @classmethod
+    def parse(cls, name: str | None) -> "LearnerName | None":
+        """Return None for a state that names no learner."""
+        match = re.fullmatch(r"learner (\d+) of (\d+), topology (.*)", name or "")
+        return cls(int(match[1]), int(match[2]), match[3]) if match else None
+
+    def __str__(self) -> str:
+        return f"learner {self.rank} of {self.size}, topology {self.topology}"
+
+
 class Loaded(NamedTuple):
     """What a learner has loaded, for the agreement on the initial state.
 
@@ -126,7 +144,7 @@ class StateSync:
         self.progress = Progress(ranks)
         self.positions = DataPositions(algorithm.replica.counterparts, algorithm.asynchronous)
         self._is_elastic = learners.fixed_group is not learners  # there any learner resumes from the state of any other
-        self._loaded = Loaded(f"learner {learners.fixed_group.rank} of {learners.size}, topology {mixing}")
+        self._loaded = Loaded(str(LearnerName(learners.fixed_group.rank, learners.size, mixing)))
 
     @property
     def step(self) -> int:

@@ -140,6 +140,11 @@ def check_trainer():
             with contextlib.redirect_stderr(io.StringIO()) as warning:  # export counts each learner once
                 assert len(script_checkpoint.find(list(map(Path, places)), step, None).files) == learners
             assert ("only 1 of 2 ranks" in warning.getvalue()) == (learners == 1)
+        move_to("another run", "aa")
+        train(4, False, kind=decentralized(Trainer, rescale_updates=False, topology="ring"))
+        with contextlib.redirect_stderr(io.StringIO()) as warning:
+            files = script_checkpoint.find([top / "copied/a/out", Path("out")], None, None).files
+        assert len({path.parent for path in files}) == 1 and "of another run" in warning.getvalue()
         for is_chosen in (False, True):
             move_to(f"models-{is_chosen}", "ab")
             save = (lambda trainer: trainer.save_model("elsewhere")) if is_chosen else save_models

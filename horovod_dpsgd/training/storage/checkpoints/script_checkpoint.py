@@ -1,6 +1,5 @@
 """Read what `checkpointing()` or a framework has saved: in a user's script, or in an elastic run of a recipe."""
 
-import re
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -9,13 +8,13 @@ from torch import Tensor
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.script.checkpoints import local_files
+from horovod_dpsgd.script.state.state_sync import LearnerName
 from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.storage import frozen_base
 
 PATTERNS = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
 OF_FRAMEWORK = ("optimizer.pt", "optimizer.bin", "learner_*.pt")
-SAVED_BY = re.compile(r"learner \d+ of (?P<learners>\d+)")
 
 
 @dataclass(frozen=True)
@@ -68,18 +67,24 @@ def _files_of_framework(folder: Path, places: list[Path], step: int) -> list[Pat
     """Return one file of each learner, from a checkpoint's folder and from the same one in the other `places`."""
     others = [place / folder.name if (place / folder.name).is_dir() else place for place in places]
     paths = [path for pattern in OF_FRAMEWORK for each in (folder, *others) for path in sorted(each.glob(pattern))]
-    by_learner: dict[str | Path, Path] = {}
-    for path in dict.fromkeys(paths):
-        if path.parent == folder or _step(path) == step:
-            # Without a shared folder, the framework's file repeats that of the disk's first rank
-            by_learner.setdefault(local_files.decentralized_part(peek(path), str(path)).get("saved_by") or path, path)
-    saved_by = SAVED_BY.match(str(next(iter(by_learner))))
-    if saved_by and len(by_learner) < int(saved_by["learners"]):
+    names = {path: _saved_by(path) for path in dict.fromkeys(paths) if path.parent == folder or _step(path) == step}
+    first = next(name for path, name in names.items() if path.parent == folder)
+    by_learner: dict[LearnerName | Path, Path] = {}
+    for path, name in names.items():
+        if path.parent != folder and first and name and (name.size, name.topology) != (first.size, first.topology):
+            say(f"warning: {path} is skipped, because it is of another run than {folder}")
+        else:  # without a shared folder, the framework's file repeats that of the disk's first rank
+            by_learner.setdefault(name or path, path)
+    if first and len(by_learner) < first.size:
         say(
-            f"warning: {folder} has the files of only {len(by_learner)} of {saved_by['learners']} ranks, so this is "
+            f"warning: {folder} has the files of only {len(by_learner)} of {first.size} ranks, so this is "
             "their mean. For the mean of all, give the folder of each host"
         )
     return list(by_learner.values())
+
+
+def _saved_by(path: Path) -> LearnerName | None:
+    return LearnerName.parse(local_files.decentralized_part(peek(path), str(path)).get("saved_by"))
 
 
 def _step(path: Path) -> int:
