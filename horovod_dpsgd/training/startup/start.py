@@ -91,12 +91,8 @@ def prepare(
     return trainer
 
 
-def _has_recipe(folder: Path) -> bool:
-    return os.path.exists(folder / CONFIG)
-
-
 def _holds_run(folder: Path) -> bool:
-    return _has_recipe(folder) and run_folder.has_checkpoint(folder)
+    return run_folder.has_recipe(folder) and run_folder.has_checkpoint(folder)
 
 
 def _restore_files(folder: Path, recipe: Recipe, task: Task) -> None:
@@ -198,7 +194,7 @@ def _claim(folder: Path, resume: bool, job: str = "") -> None:
     try:
         with run_folder.writing(folder) if job else nullcontext():
             run_folder.claim(folder, resume, job)
-            if not os.path.exists(folder / CONFIG):
+            if not run_folder.has_recipe(folder):
                 best_model.set_aside_foreign(folder)
     except OSError as error:
         raise RecipeError(f"cannot write to {folder}: {error.strerror}") from error
@@ -214,7 +210,8 @@ def _open_other_disks(folder: Path, recipe: Recipe, disks: Disks, resume: bool, 
     is_new = other_disks.is_new_run(folder, disks)
     disks.by_keepers(lambda: _claim(folder, resume or is_new) if ranks.rank else None)
     if is_new:
-        disks.by_keepers(lambda: other_disks.set_aside_run(folder) if ranks.rank and _has_recipe(folder) else None)
+        is_copy = ranks.rank > 0 and run_folder.has_recipe(folder)
+        disks.by_keepers(lambda: other_disks.set_aside_run(folder) if is_copy else None)
     if ranks.rank == 0:
         say(f"{problem}, so each host keeps its own checkpoints, and a copy of the model")
 

@@ -24,7 +24,7 @@ Files = dict[Path, bytes]
 
 
 class Progress(NamedTuple):
-    """How far the run in a folder has come. Of two folders, the greater has the newer work.
+    """How far the run in a folder has come.
 
     Attributes:
         saved: The step of its newest checkpoint, or -1.
@@ -42,7 +42,11 @@ class Progress(NamedTuple):
         saved = max(map(manifest.step_of, manifest.folders(folder / "checkpoints")), default=-1)
         ended = run_folder.read_result(folder).get("steps", -1)
         has_events = any(folder.glob("events.out.tfevents.*"))
-        return cls(saved, ended if ended > saved else -1, os.path.exists(folder / CONFIG), has_events)
+        return cls(saved, ended if ended > saved else -1, run_folder.has_recipe(folder), has_events)
+
+    def recency(self) -> tuple[int, int, bool]:
+        """Return a key that is greater for the folder with the newer work."""
+        return self.saved, self.ended, self.has_recipe
 
 
 def _is_new_run(progress: dict[int, Progress]) -> bool:
@@ -52,7 +56,7 @@ def _is_new_run(progress: dict[int, Progress]) -> bool:
 
 def _foremost(progress: dict[int, Progress]) -> int:
     """Return the first of the ranks whose folders have the newest work."""
-    return 0 if _is_new_run(progress) else max(progress, key=lambda rank: progress[rank]._replace(has_events=False))
+    return 0 if _is_new_run(progress) else max(progress, key=lambda rank: progress[rank].recency())
 
 
 def is_new_run(folder: Path, disks: Disks) -> bool:
@@ -85,7 +89,7 @@ def stored_recipe(folder: Path, learners: Learners) -> tuple[str | None, str]:
     progress = Progress.of(folder) if own else Progress(-1, -1, False)
     source = _foremost(dict(enumerate(learners.gather(progress))))
     text = str(learners.broadcast(own, source))
-    if not text and not learners.broadcast(os.path.exists(folder / CONFIG)):
+    if not text and not learners.broadcast(run_folder.has_recipe(folder)):
         return None, ""
     is_everywhere = all(learners.gather(text == own))
     return "" if text == own else text, "" if is_everywhere else learners.hosts[source]

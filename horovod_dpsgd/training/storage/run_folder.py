@@ -33,13 +33,13 @@ def claim(folder: Path, resume: bool, job: str = "") -> None:
     """
     was_elastic = os.path.exists(folder / JOB)
     is_own = was_elastic and (folder / JOB).read_text() == job
-    if os.path.exists(folder / CONFIG) and not (resume or is_own):
+    if has_recipe(folder) and not (resume or is_own):
         raise RecipeError(f"{folder} already holds a run: give another --output, or --resume to continue it")
     if checkpoint.folders(folder / "checkpoints") if job else was_elastic and any(folder.glob("checkpoints/*.pt")):
         launcher = "horovodrun, mpirun or torchrun" if job else "horovod-dpsgd elastic"
         raise RecipeError(f"{folder} was trained under {launcher}: resume it in the same way")
     folder.mkdir(parents=True, exist_ok=True)
-    if not (os.path.exists(folder / CONFIG) or was_elastic or has_checkpoint(folder)):
+    if not (has_recipe(folder) or was_elastic or has_checkpoint(folder)):
         for name in (METRICS, RESULT, INTERRUPTED, frozen_base.FILE):
             set_aside(folder / name)
     lock = os.open(folder / ".lock", os.O_RDWR | os.O_CREAT)  # closed, and free again, when the process ends
@@ -81,6 +81,11 @@ def _lock(descriptor: int, mode: int, folder: Path) -> None:
         raise RecipeError(f"another job is writing to {folder}") from error
     except OSError as error:  # file systems without locks
         say(f"{folder} cannot be locked ({error.strerror}): make sure that no other job writes there")
+
+
+def has_recipe(folder: Path) -> bool:
+    """Return whether a run has begun in the folder. `Path.exists` would raise if the folder cannot be read."""
+    return os.path.exists(folder / CONFIG)
 
 
 def has_checkpoint(folder: Path) -> bool:

@@ -109,7 +109,8 @@ def save(
     manifest = Manifest(unfinished, step, learners.size, {}, data or {}, is_temporary, *layout, lineage=lineage)
     _write_manifests(manifest, written, failures)
     failures.attempt_by_keepers(partial(_put_in_place, unfinished, final))
-    if learners.rank == 0 and not disks.is_shared:  # after a failure, an earlier note would count this step as deleted
+    if learners.rank == 0 and not disks.is_shared:
+        # After a failure, an earlier note would count this step as deleted
         witness.note_saved(folder, lineage.branch, -1 if 0 in failures.ranks else step)
     # Only now, because an exact resume needs a step that every disk has
     failures.attempt_by_keepers(partial(delete_surplus, last_good if failures.ranks else None))
