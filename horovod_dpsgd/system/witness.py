@@ -31,8 +31,8 @@ def note_saved(folder: Path, job: str, count: int) -> None:
 
 def last_saved(folder: Path, job: str) -> int:
     """Return the count that `job` has last noted for `folder`, or -1."""
-    counts = (_notes(place).get(key) for place, key in _places(folder, job))
-    return next((count for count in counts if count is not None), -1)
+    # The greatest, because a folder that was restored from a backup has an outdated note
+    return max((_notes(place).get(key, -1) for place, key in _places(folder, job)), default=-1)
 
 
 def _notes(place: Path) -> dict[str, int]:
@@ -44,7 +44,7 @@ def _notes(place: Path) -> dict[str, int]:
 
 
 def _places(folder: Path, job: str) -> Iterator[tuple[Path, str]]:
-    """Yield the folders that hold the note, the nearest first, each with the note's key, whose length is fixed."""
+    """Yield the folders that hold the note, each with the note's key, whose length is fixed."""
     if not hasattr(os, "setxattr"):
         return
     path = Path(os.path.realpath(folder))

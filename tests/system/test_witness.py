@@ -1,5 +1,6 @@
 import errno
 import os
+import shutil
 
 import pytest
 from support.attributes import has_attributes
@@ -19,6 +20,16 @@ def test_a_note_is_of_one_folder_and_one_job(folder):
     witness.note_saved(folder, "first", 5)
     assert witness.last_saved(folder, "first") == 5
     assert witness.last_saved(folder, "second") == witness.last_saved(folder.with_name("other"), "first") == -1
+
+
+def test_a_restored_backup_does_not_hide_later_saves(folder):
+    folder.mkdir()
+    witness.note_saved(folder, "job", 4)
+    backup = shutil.copytree(folder, folder.with_name("backup"))  # with its attributes
+    witness.note_saved(folder, "job", 20)
+    folder.rmdir()
+    backup.rename(folder)
+    assert witness.last_saved(folder, "job") == 20
 
 
 def test_many_jobs_do_not_use_up_the_room_for_attributes(folder):
