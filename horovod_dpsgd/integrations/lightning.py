@@ -311,6 +311,10 @@ class DecentralizedStrategy(DDPStrategy):
             return load(path)  # which raises Lightning's own error
         source, chosen = found
         has_it = any(each.step == chosen.step for each in own)
+        is_link = ranks.rank == source and os.path.islink(chosen.path)
+        target = ranks.broadcast(os.readlink(chosen.path) if is_link else "", source)
+        if target and not has_it:  # this disk lacks the link last.ckpt, and this rank's file is named after its target
+            self._resumed_from = os.path.join(os.path.dirname(path), target)
         with disks.copied(Path(chosen.path), source, has_it, ranks) as copy:
             return load(copy) if copy else checkpoint
 

@@ -42,7 +42,8 @@ def load_own(
         if not all(has_own):
             state_sync.follow_first(saved_by[0])  # each disk's checkpoint may have the state of another learner
             first = LearnerName.parse(saved_by[0])
-            if ranks and ranks.rank == 0 and first and first.rank > 0:
+            has_other_learners = state_sync.algorithm.replica.counterparts.size > 1
+            if ranks and ranks.rank == 0 and first and first.rank > 0 and has_other_learners:
                 log.warning("warning: this checkpoint came from another host, so all resume from one learner's state")
         elif is_own:
             optimizer.load_state_dict(state)

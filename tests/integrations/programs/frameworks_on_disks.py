@@ -10,6 +10,7 @@ import os
 import shutil
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -321,22 +322,31 @@ def check_lightning():
 
     loader = torch.utils.data.DataLoader(INPUTS, 4)
 
-    def make(steps):
+    def make(steps, save_last=True, **options):
         quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
-        strategy = DecentralizedStrategy(rescale_updates=False)
-        saver = ModelCheckpoint(save_last=True)
+        strategy = DecentralizedStrategy(rescale_updates=False, **options)
+        saver = ModelCheckpoint(save_last=save_last)
         saver.dirpath = "/proc/self/cwd/out"  # all ranks use rank 0's absolute path, and would resolve this one
         return lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=steps // 2, callbacks=saver, **quiet)
 
-    def train(steps, resumes):
+    def train(steps, resumes, **options):
         module = Module()
-        make(steps).fit(module, loader, ckpt_path="last" if resumes else None)
+        make(steps, **options).fit(module, loader, ckpt_path="last" if resumes else None)
         return module.first, flat(module)
 
     check_moves(train)
     assert not resumes_exactly_from_copies(train)
     check_warning("came from another host")
     assert all(path.is_file() for path in (top / "uncopied/a/out").iterdir())  # scripts take the newest of them
+    assert resumes_exactly_from_copies(partial(train, ranks_per_learner=2))
+    assert not any("came from another host" in line for line in said)  # there is only one learner
+    move_to("unlinked", "ab")
+    _, uninterrupted = train(4, False)
+    move_to("linked", "ab")
+    train(2, False, save_last="link")
+    assert Path("out/last.ckpt").is_symlink() == (ranks.rank == 0)
+    first, weights = train(4, True, save_last="link")
+    assert first == 2 and torch.equal(weights, uninterrupted)
     move_to("best", "ab")
     trainer = make(2)
     trained = Module()
