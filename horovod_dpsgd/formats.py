@@ -2,7 +2,7 @@
 
 from horovod_dpsgd.errors import DataError
 
-FORMAT = 25
+FORMAT = 26
 
 
 def check_known(found: object, origin: str) -> int:

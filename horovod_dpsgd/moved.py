@@ -28,7 +28,7 @@ MOVES = {
     ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms.learner"): (
         "buffers learner_gradients multi_rank overlap rank_local replica"
     ),
-    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms.traffic"): "auto_topology link_fit planner urgency",
+    ("horovod_dpsgd.algorithms", "horovod_dpsgd.algorithms.traffic"): "auto_topology link_fit",
     ("horovod_dpsgd.algorithms", "horovod_dpsgd.pytorch"): "aliases masters samples",
     ("horovod_dpsgd.diagnostics", "benchmarks.paper"): "points",
     ("horovod_dpsgd.diagnostics", "benchmarks.paper.landscape"): (

@@ -90,18 +90,23 @@ def _to_10(state: State) -> State:
     return _filled(state, {"rescaling": added})
 
 
-def _to_21(state: State) -> State:
-    return state | {"even_shares": True}
-
-
-def _to_23(state: State) -> State:
+def _to_26(state: State) -> State:
+    state = _without_codes(state)
+    state |= {key: _without_codes(value) for key, value in state.items() if key.startswith("share ")}  # of one rank
     if "rescaling" in state:
-        state = _filled(state, {"rescaling": {"sharp_directions": {"updates": 0, "matrices": []}}})
-    return state | {"rescales_all_directions": True}
+        rescaling = dict(state["rescaling"])
+        matrices = rescaling.pop("sharp_directions", {"matrices": []})["matrices"]
+        state["rescaling"] = rescaling | {"damping": [[position, directions] for position, directions, *_ in matrices]}
+    return state
 
 
-# By the format that each step leads to. Formats 11 and 12 only added entries that are optional today, too
-STEPS = {2: _to_2, 5: _to_5, 7: _to_7, 10: _to_10, 21: _to_21, 23: _to_23}
+def _without_codes(state: State) -> State:
+    """Leave out a message of `compression=N` that was in flight. All partners then send a new one."""
+    return {key: value for key, value in state.items() if key != "published" or "scales" not in state}
+
+
+# By the format that each step leads to. The others only added entries that are optional today, or no longer read
+STEPS = {2: _to_2, 5: _to_5, 7: _to_7, 10: _to_10, 26: _to_26}
 
 
 def _filled(state: State, defaults: State) -> State:

@@ -10,7 +10,7 @@ from torch import nn
 
 from benchmarks.measurements.harness import measure
 from horovod_dpsgd import gossip, topology
-from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
+from horovod_dpsgd.gossip.codecs.codec import Codec
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.mixing import Compression
 from horovod_dpsgd.parameters import FlatParameters
@@ -30,12 +30,12 @@ def make_exchange(learners: Learners, weights: torch.Tensor, graph: str, compres
     """Return this library's exchange, which always polls with a back-off. Its `mix` publishes first. Collective."""
     parameters = FlatParameters(nn.ParameterList([weights.clone()]))
     made = topology.create(graph, learners.size, seed=1, node_of=learners.node_of)
-    codec: bool | ModuloCodec = compression != "none"
+    codec: bool | Codec = compression != "none"
     if isinstance(made, topology.Hierarchical) and not isinstance(compression, str):
         made = made.compressed(compression)
         codec = False
     elif not isinstance(compression, str):
-        codec = ModuloCodec(parameters, compression, made, groups=[0])
+        codec = gossip.codec_class(made)(parameters, compression, made, groups=[0])
     return gossip.create(learners, parameters, made, codec, publishes_early=True)
 
 

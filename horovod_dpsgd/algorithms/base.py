@@ -64,6 +64,7 @@ class Settings:
             None means that the script has not chosen, and counts as False.
         mixing: The options that were passed to `of`. The learners of an elastic job check that theirs are equal.
         slow_momentum: Whether to also spread each update over many steps (see `rescaling.slow_momentum`).
+        damp_gradients: Whether `rescale_updates` damps the gradients' leading directions (see `rescaling.damping`).
         fp16_gradients: Whether SSGD all-reduces its gradients in float16.
     """
 
@@ -83,6 +84,7 @@ class Settings:
     mixing: Mixing = field(default_factory=Mixing)
     slow_momentum: bool = False
     fp16_gradients: bool = False
+    damp_gradients: bool = True
 
     @property
     def rounds_gradients(self) -> bool:

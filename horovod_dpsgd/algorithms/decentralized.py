@@ -22,7 +22,7 @@ from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.algorithms.rescaling.partners import AsynchronousSketches, Sketches
 from horovod_dpsgd.algorithms.trained_alone import TrainedAlone
-from horovod_dpsgd.gossip import Exchange, PairAveraging
+from horovod_dpsgd.gossip import Exchange, PairAveraging, codec_class
 from horovod_dpsgd.gossip.async_pairs.elastic_pairs import ElasticPairs
 from horovod_dpsgd.gossip.async_pairs.pair_coding import PairCoding
 from horovod_dpsgd.gossip.codecs.codec import Codec, CopyCodec
@@ -100,7 +100,7 @@ class Decentralized(Adaptable):
             exchanged_bytes=4 / (settings.compression_ratio or shares_of(self.topology)) / ranks_with_copies,
             slow_momentum=settings.slow_momentum,
             ignores_sharding=self.replica.is_sharded_by_rows,
-            masters=self.masters,
+            damps_gradients=settings.damp_gradients,
         )
         self._sketches = self._make_sketches()
         self._make_exchange_of_part()
@@ -118,7 +118,8 @@ class Decentralized(Adaptable):
         return kind(self.rescaler, self.counterparts, self.topology, any(have_profiles))
 
     def _make_exchange_of_part(self) -> None:
-        self.part, self._origins = self.replica.own_part(self.parameters)
+        has_classes = bool(self.settings.compression_ratio) and not self.asynchronous  # see `gossip.codecs.classes`
+        self.part, self._origins = self.replica.own_part(self.parameters, is_spread=has_classes)
         self.exchange = self.make_exchange()
 
     @property
@@ -142,15 +143,17 @@ class Decentralized(Adaptable):
         ratio = self.settings.compression_ratio
         if not ratio:
             return partial(CopyCodec, self.part, bool(self.settings.compressed))
-        groups = self._groups_of(self._origins)
         topology = topology or self.topology
-        is_bounded = self.rescaler.traits.is_like_adam
-        codec = partial(ModuloCodec, self.part, ratio, topology, groups, device, has_bounded_updates=is_bounded)
+        arguments = self.part, ratio, topology, self._groups_of(self._origins), device
+        options: dict[str, Any] = {"has_bounded_updates": self.rescaler.traits.is_like_adam}
         if self.asynchronous:
-            return partial(codec, is_asynchronous=True)
+            return partial(ModuloCodec, *arguments, **options, is_asynchronous=True)
+        options["whole_sizes"] = [p.numel() for p in self._origins]
         # Without pending corrections, one of several ranks may use as much scratch memory as a single one, and so
         # launches fewer kernels
-        return partial(codec, model_bytes=self.parameters.nbytes)
+        options["model_bytes"] = self.parameters.nbytes
+        is_elastic = self.learners.fixed_group is not self.learners
+        return partial(codec_class(topology, is_elastic), *arguments, **options)
 
     def _groups_of(self, parameters: Iterable[torch.Tensor]) -> list[int]:
         """Return the index of each parameter's group in the optimizer. A master copy has that of its parameter."""
@@ -213,10 +216,10 @@ class Decentralized(Adaptable):
             self._sketches.end(self.step - 1 if own_step is None else own_step)
 
     def own_state(self) -> dict[str, Any]:
-        return self.rescaler.state_dict() | self.trained_alone.state_dict()
+        return self.rescaler.state_dict() | self.trained_alone.state_dict() | self.replica.placement()
 
     def load_own_state(self, state: dict[str, Any]) -> None:
-        self.replica.check_loaded_weights()
+        self.replica.check_placement(state)
         self.rescaler.load_state_dict(state)
         self.trained_alone.load_state_dict(state)
         if self._sketches:

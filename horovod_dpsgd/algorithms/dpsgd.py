@@ -11,7 +11,7 @@ A run in which one learner has trained alone continues in the second form (see `
 """
 
 from collections.abc import Callable
-from typing import Any, cast
+from typing import Any
 
 import torch
 from torch import nn
@@ -23,9 +23,6 @@ from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.algorithms.moments import MixedMoments
 from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.algorithms.traffic.link_fit import SlowLinkHint
-from horovod_dpsgd.algorithms.traffic.planner import Planner
-from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
-from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import FlatParameters
 
@@ -38,17 +35,10 @@ class DPSGD(Decentralized):
     BatchNorm statistics stay local. Clipping applies to the local gradient.
 
     The parameters keep their memory; partners read copies of them.
-
-    Attributes:
-        keeps_even_shares: Whether `compression=N` averages all tensors equally often even with Adam, because the run
-            began that way. Otherwise those with larger gradients get more of the bytes (see `urgency`).
     """
 
     name = "dpsgd"
     exchange: gossip.Exchange
-    keeps_even_shares = False
-    _planner: Planner | None = None
-    _has_called_closure = False  # the optimizer has then updated already, and the gradients are this step's
 
     def __init__(
         self,
@@ -64,28 +54,6 @@ class DPSGD(Decentralized):
         self._link_hint: SlowLinkHint | None = None
         if SlowLinkHint.can_help(self.exchange, settings):
             self._link_hint = SlowLinkHint(self.counterparts, shares_link=self.replica.size > 1)
-
-    def _make_exchange_of_part(self) -> None:
-        self._may_plan = all(self.learners.fixed_group.gather(self._suits_a_plan()))
-        is_planned = self._may_plan and not self.keeps_even_shares
-        self.part, self._origins = self.replica.own_part(self.parameters, is_spread=is_planned)
-        self.exchange = self.make_exchange()
-        self._planner = None
-        if is_planned:
-            owners = {copy: p for p, copy in self.masters.of.values()}  # master weights have no gradients
-            parameters = [owners.get(p, p) for p in self._origins]
-            codec = cast(ModuloCodec, self.exchange.codec)
-            self._planner = Planner(codec, self.counterparts, self.optimizer, parameters)
-
-    def _suits_a_plan(self) -> bool:
-        """The learners of an elastic job cannot wait for a plan, and SGD's drift grows with the gradient by itself."""
-        is_fixed_group = not isinstance(self.counterparts, ElasticLearners) and self.counterparts.size > 1
-        return bool(is_fixed_group and self.settings.compression_ratio and self.rescaler.traits.is_like_adam)
-
-    def _close_exchange(self) -> None:
-        super()._close_exchange()
-        if self._planner:
-            self._planner.close()
 
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings
@@ -120,12 +88,8 @@ class DPSGD(Decentralized):
         """
         update = self.replica.agree_on_update(update)
         self.has_updated = update
-        planner = self._planner_of_step()
         if update:
             self.clip_gradients()
-        if planner and (update or self._has_called_closure):
-            planner.measure()
-        self._has_called_closure = False
 
         if self.mixes_after_update:
             self._update(update)  # w_j(t) - alpha grad L_j(w_j(t))
@@ -136,9 +100,6 @@ class DPSGD(Decentralized):
             self._update(update)  # - alpha grad L_j(w_j(t))
         if self.outer and self.topology.exchange(self.step) is not None:
             self.outer.step()
-        if planner:
-            self.replica.read()
-            planner.after_update(self.part.parameters)
 
         self.step += 1
         self._count_step_alone()
@@ -148,10 +109,6 @@ class DPSGD(Decentralized):
         if self.exchange.publishes_early:  # the transfer then overlaps with loading the next batch too
             self.exchange.publish()  # w_j(t+1)
 
-    def _planner_of_step(self) -> Planner | None:
-        """A plan changes only after an exchange: with `mixing_delay` a message may be in flight at other times."""
-        return None if self.topology.exchange(self.step) is None else self._planner
-
     def _publish(self) -> None:
         self.replica.read()
         self.exchange.publish()
@@ -159,9 +116,6 @@ class DPSGD(Decentralized):
             self.moments.publish()
 
     def _mix(self) -> None:
-        planner = self._planner_of_step()
-        if planner:
-            planner.before_mixing()
         if self.moments:
             self.moments.mix()
         self.replica.read()
@@ -197,7 +151,6 @@ class DPSGD(Decentralized):
 
     def closure(self, closure: Callable[[], Any]) -> Callable[[], Any]:
         self.exchange.is_unchanged = False  # the update comes first, and is added to the average
-        self._has_called_closure = True
         return super().closure(closure)
 
     def postpone_average(self, update: bool) -> None:
@@ -220,7 +173,6 @@ class DPSGD(Decentralized):
             self._sketches.close()
         self._connect(settings)
         self.exchange.restart(self.step)
-        self.replica.may_load_unequal_weights = True  # layers such as Embedding(max_norm=...) leave its ranks unequal
         self.load_own_state(state)
 
     # Saving and resuming
@@ -232,15 +184,11 @@ class DPSGD(Decentralized):
     def _restart_exchanges(self) -> None:
         for exchange in self._exchanges():
             exchange.restart(self.step)
-        if self._planner:
-            self._planner.restart()
         if self.outer:
             self.outer.restart(self.parameters)
 
     def own_state(self) -> dict[str, Any]:
         exchange_state = self.exchange.codec.state_dict()
-        if self._planner:
-            exchange_state |= self._planner.state_dict()
         in_flight = self.exchange.in_flight()
         if in_flight is not None:
             exchange_state["published"] = in_flight.detach().to("cpu", copy=True)
@@ -252,41 +200,23 @@ class DPSGD(Decentralized):
             state.update(exchange_state)
         if self.outer:
             state["outer"] = self.outer.state_dict()
-        if self.keeps_even_shares:
-            state["even_shares"] = True
         return state
 
     def load_own_state(self, state: dict[str, Any]) -> None:
         super().load_own_state(state)
-        self.choose_shares(state.get("even_shares", False))
         if self.mixes_after_update:
             self.exchange.publishes_early = False
 
         exchange_state = state
         if self.replica.state_key:
             exchange_state = state.get(self.replica.state_key, {})
-        if self._planner:
-            if not self._planner.fits_all(exchange_state):
-                exchange_state = {}
-            self._planner.load_state_dict(exchange_state)
-        elif exchange_state.get("urgencies"):  # an elastic job resumes a fixed group's run
-            exchange_state = {}
         codec = self.exchange.codec
         codec.load_state_dict(exchange_state)
         published = exchange_state.get("published")
-        if published is not None and published.shape == (codec.numel,):  # else `compression` has changed
+        if published is not None and codec.wrote(exchange_state) and published.shape == (codec.numel,):
             self.exchange.publish(published)
         if self.outer and "outer" in state:  # it was saved with an outer optimizer
             self.outer.load_state_dict(state["outer"])
-
-    def choose_shares(self, are_even: bool) -> None:
-        """Set `keeps_even_shares`, as a loaded state asks. Collective, after the exchange has been restarted."""
-        were_even = self.keeps_even_shares
-        self.keeps_even_shares = any(self.learners.gather(are_even)) if self._may_plan else are_even
-        if self._may_plan and self.keeps_even_shares != were_even:
-            self.exchange.postpone()
-            self._close_exchange()
-            self._open_exchange()
 
     def close(self) -> None:
         super().close()

@@ -1,7 +1,7 @@
 """The gossip layer: exchange weights through shared memory on a node, and by Put or messages between nodes or GPUs."""
 
 from horovod_dpsgd.gossip.async_pairs.asynchronous import PairAveraging
-from horovod_dpsgd.gossip.choice import create
+from horovod_dpsgd.gossip.choice import codec_class, create
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.transports.all_reduce import AllReduceExchange
 from horovod_dpsgd.gossip.transports.hierarchical import NodeExchange
@@ -19,5 +19,6 @@ __all__ = [
     "PairAveraging",
     "PartnerExchange",
     "Window",
+    "codec_class",
     "create",
 ]

@@ -1,4 +1,4 @@
-"""Choose the exchange for a topology.
+"""Choose the codec and the exchange for a topology.
 
 Under MPI, two-sided messages are used with AD-PSGD, with a custom `Topology`, without shared memory, and if some host
 cannot create the window. `complete` is one-sided only on two hosts of equal size.
@@ -6,6 +6,7 @@ cannot create the window. `complete` is one-sided only on two hosts of equal siz
 
 from contextlib import suppress
 
+from horovod_dpsgd.gossip.codecs import signs
 from horovod_dpsgd.gossip.codecs.codec import Codec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.gossip.exchange import Exchange
@@ -29,6 +30,11 @@ from horovod_dpsgd.topology import Complete, Hierarchical, Topology
 #     5 learners     0.35 / 0.55  2.8 / 2.4    48 / 19
 #     16 learners    2.2 / 3.6    18 / 6       282 / 34
 DIVIDE_FROM = 1_000_000  # weights
+
+
+def codec_class(topology: Topology, is_elastic: bool = False) -> type[signs.SignCodec] | type[ModuloCodec]:
+    """Return the codec of `compression=N` for synchronous exchanges. An elastic job's partners change."""
+    return signs.SignCodec if signs.suits(topology) and not is_elastic else ModuloCodec
 
 
 def create(
@@ -77,7 +83,8 @@ def _kind(learners: Learners, parameters: FlatParameters, topology: Topology, co
     if isinstance(learners, ElasticLearners):
         return ElasticExchange
 
-    is_sum_of_all = isinstance(graph, Complete) and not isinstance(codec, ModuloCodec)  # codes cannot be summed
+    are_copies = isinstance(codec, bool) or codec.is_whole
+    is_sum_of_all = isinstance(graph, Complete) and are_copies  # codes cannot be summed
     if is_sum_of_all and learners.size > 2:
         return _kind_for_complete(learners, parameters, bool(codec))
     if is_sum_of_all and codec and learners.group.uses_mpi and learners.nodes > 1:

@@ -100,6 +100,9 @@ class DecentralizedOptimizer(Wrapper):
         slow_momentum: Spread most of each update over many steps, so that learners drift apart less. It helps runs of
             a thousand steps or more, and harms short ones. It needs `rescale_updates=True`, PyTorch's Adam or AdamW,
             and two more bytes of memory for each weight.
+        damp_gradients: With `rescale_updates`, let `step()` first damp each matrix's `grad` along the directions in
+            which a learner's noise harms most. Pass `False` if the optimizer must get the gradients untouched, as for
+            a matrix that has to stay symmetric, or whose weights share a codebook.
         own_parameters: The model's parameters that each rank trains for itself, such as `model.users.parameters()`.
             They are never broadcast or averaged, and all others are shared. With `None`, a script for Horovod or DDP
             keeps those that only a plain optimizer holds.
@@ -140,6 +143,7 @@ class DecentralizedOptimizer(Wrapper):
         local_checkpoints: bool = False,
         slow_momentum: bool = False,
         *,
+        damp_gradients: bool = True,
         own_parameters: Iterable[torch.Tensor] | None = None,
         named_parameters: Iterable[tuple[str, torch.Tensor]] | None = None,
         backward_passes_per_step: int = 1,
@@ -172,7 +176,12 @@ class DecentralizedOptimizer(Wrapper):
         why_refused = partial(
             refusal, mixing, topology_name, asynchronous, mesh=has_mesh, ranks_per_learner=ranks_per_learner
         )
-        _check_options(why_refused, rescale_updates, slow_momentum)
+        rescaling: dict[str, Any] = {
+            "rescale_updates": rescale_updates,
+            "slow_momentum": slow_momentum,
+            "damp_gradients": damp_gradients,
+        }
+        _check_options(why_refused, rescaling)
 
         job = replace(connecting.connect_any(), stall_timeout=stall_timeout)
         horovod_compat.check_job(job)
@@ -197,9 +206,7 @@ class DecentralizedOptimizer(Wrapper):
                 rank_local.register(optimizer, replica.model, _left_alone(model), job)
             lifetime.before_new_optimizer(job, replica.model)
             graph, mixing = choice.choose_topology(topology, mixing, replica, seed, asynchronous)
-            settings = Settings.of(
-                graph, mixing, ahead=False, rescale_updates=rescale_updates, slow_momentum=slow_momentum
-            )
+            settings = Settings.of(graph, mixing, ahead=False, **rescaling)
             self.algorithm = _join_exchange(replica, job, settings, kind)
             if not is_elastic:
                 choice.advise_on_traffic(self.algorithm, may_suggest_auto=ranks_per_learner is None)
@@ -574,12 +581,12 @@ class DecentralizedOptimizer(Wrapper):
         return self.algorithm.learners.inside(call)
 
 
-def _check_options(why_refused: Callable[..., str | None], rescale_updates: bool | None, slow_momentum: bool) -> None:
+def _check_options(why_refused: Callable[..., str | None], rescaling: dict[str, Any]) -> None:
     """Raise ValueError unless the options work together."""
-    reason = why_refused(rescale_updates=rescale_updates, slow_momentum=slow_momentum)
+    reason = why_refused(rescale_updates=rescaling["rescale_updates"], slow_momentum=rescaling["slow_momentum"])
     if reason:
         raise ValueError(reason)
-    for name, value in {"rescale_updates": rescale_updates, "slow_momentum": slow_momentum}.items():
+    for name, value in rescaling.items():
         if value not in (None, True, False):
             raise ValueError(f"{name} must be True or False, not {value!r}")
 

@@ -15,8 +15,7 @@ from torch import Tensor, nn
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
-from horovod_dpsgd.algorithms.traffic import urgency
-from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
+from horovod_dpsgd.gossip import codec_class
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.pytorch.precision import full_precision
 from horovod_dpsgd.topology import Hierarchical, Topology, shares_of
@@ -52,8 +51,6 @@ class SimulatedLearners:
             gradients[:] = gradients.mean(0)
         if settings.clip_norm:
             gradients *= (settings.clip_norm / (gradients.norm(dim=1, keepdim=True) + CLIP_EPSILON)).clamp(max=1)
-        if self._compressed:
-            self._compressed.measure(step, gradients)
         if not settings.mix_after_update:
             self._mix(step)
         if self._rescaled:
@@ -65,8 +62,6 @@ class SimulatedLearners:
             self._optimizer.zero_grad()
         if settings.mix_after_update:
             self._mix(step)
-        if self._compressed:
-            self._compressed.plan(step)
 
     def _mix(self, step: int) -> None:
         topology = self._settings.topology
@@ -123,6 +118,7 @@ class RescaledOptimizers:
                 adjusts_moments=not settings.mix_moments,
                 exchanged_bytes=4 / (settings.compression_ratio or shares_of(topology)),
                 slow_momentum=settings.slow_momentum,
+                damps_gradients=settings.damp_gradients,
             )
             for optimizer, model in zip(self._optimizers, self._models, strict=True)
         ]
@@ -155,35 +151,17 @@ class RescaledOptimizers:
 
 
 class CompressedExchange:
-    """The exchanges of `compression=ratio`, with a codec for each learner. Without `plan` the shares are even."""
+    """The exchanges of `compression=ratio`, with a codec for each learner."""
 
     def __init__(self, weights: Tensor, split: Split, topology: Topology, ratio: float, is_like_adam: bool) -> None:
         self._topology = topology
-        self._split = split
         self._weights = [list(split(row)) for row in weights]
         layout = FlatParameters(nn.ParameterList(self._weights[0]))
         groups = [0] * len(self._weights[0])
-        self._codecs = [ModuloCodec(layout, ratio, topology, groups, has_bounded_updates=is_like_adam) for _ in weights]
+        kind = codec_class(topology)
+        self._codecs = [kind(layout, ratio, topology, groups, has_bounded_updates=is_like_adam) for _ in weights]
         for codec, own in zip(self._codecs, self._weights, strict=True):
             codec.start(own)
-        sizes = [p.numel() for p in self._weights[0]]
-        self._gradient_sizes = [urgency.GradientSizes(sizes) for _ in weights if is_like_adam]
-
-    def measure(self, step: int, gradients: Tensor) -> None:
-        """Note a step's gradients [n, numel] for `plan`."""
-        for sizes, row in zip(self._gradient_sizes, gradients, strict=False):
-            if self._topology.exchange(step) is not None and sizes.is_measuring:
-                sizes.measure(list(self._split(row)))
-
-    def plan(self, step: int) -> None:
-        """Change the plan if that is due. Call it at the end of each step."""
-        if self._topology.exchange(step) is None:
-            return
-        urgencies = urgency.urgencies([sizes.report for sizes in self._gradient_sizes if sizes.report])
-        for sizes, codec, own in zip(self._gradient_sizes, self._codecs, self._weights, strict=False):
-            if urgencies:
-                codec.plan(urgencies, own)
-            sizes.end_exchange(rates=[1] * len(own))
 
     def mix(self, step: int) -> None:
         topology = self._topology

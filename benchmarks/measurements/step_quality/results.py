@@ -21,7 +21,6 @@ SOURCES = (  # the code that decides a run's loss
     "horovod_dpsgd/algorithms/base.py",
     "horovod_dpsgd/algorithms/outer.py",
     "horovod_dpsgd/algorithms/rescaling/*.py",
-    "horovod_dpsgd/algorithms/traffic/urgency.py",
     "horovod_dpsgd/gossip/codecs/*.py",
     "horovod_dpsgd/parameters.py",
     "horovod_dpsgd/topology.py",

@@ -1,5 +1,6 @@
 """One run of a method, with simulated learners."""
 
+import itertools
 from dataclasses import dataclass
 
 import torch
@@ -10,15 +11,18 @@ from benchmarks.measurements.step_quality.llama import Llama
 from benchmarks.nlp.language_task import LanguageTask
 from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.algorithms.rescaling.damping import Damping
 from horovod_dpsgd.algorithms.traffic import auto_topology
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.mixing import Mixing
+from horovod_dpsgd.pytorch.optimizers import parameters_of
 
 COMPRESSION = 64
 BETA_1 = 0.9
 WEIGHT_DECAY = 0.1
 CLIP_NORM = 1.0
 WARMUP = 0.2
+DAMPED_LEARNERS = 8
 
 
 @dataclass(frozen=True)
@@ -28,7 +32,8 @@ class RunSettings:
     Attributes:
         method: "ddp", "dpsgd", "compressed", "slow-momentum", "diloco" or "at-mean". The last is "compressed" with all
             gradients taken at the mean weights. No real job can do that: it shows what the drift between learners
-            costs. "two-hosts" is the optimizer's `topology="auto"` for a large model on two hosts.
+            costs. "two-hosts" is the optimizer's `topology="auto"` for a large model on two hosts. "ddp-damped" is a
+            control: DDP whose gradients are damped as those of DAMPED_LEARNERS learners are.
         width: The size of the model's hidden states.
         batch: The sequences of all learners together.
         compression: The N of the methods that use `compression=N` between pairs.
@@ -55,7 +60,7 @@ Run = RunSettings  # its released name
 
 def make_settings(run: RunSettings) -> Settings:
     """Return a method's settings. DiLoCo's period gives it the traffic of `compression=64`, assuming 8-bit weights."""
-    if run.method == "ddp":
+    if run.method in ("ddp", "ddp-damped"):
         return Settings(clip_norm=CLIP_NORM)
     if run.method == "diloco":
         assert run.outer_lr and run.outer_momentum
@@ -86,7 +91,10 @@ def train(run: RunSettings, task: LanguageTask) -> float:
 
     def adamw(model: nn.Module) -> torch.optim.Optimizer:
         betas = run.beta_1, run.beta_2
-        return torch.optim.AdamW(model.parameters(), betas=betas, weight_decay=WEIGHT_DECAY, fused=True)
+        optimizer = torch.optim.AdamW(model.parameters(), betas=betas, weight_decay=WEIGHT_DECAY, fused=True)
+        if run.method == "ddp-damped":
+            _damp_before_each_step(optimizer, llama)
+        return optimizer
 
     learners = SimulatedLearners(weights, llama.split, adamw, settings)
     offset = -run.steps % settings.mixing.local_steps  # so that DiLoCo's last round is a whole one
@@ -99,3 +107,19 @@ def train(run: RunSettings, task: LanguageTask) -> float:
     mean = weights.mean(0, keepdim=True)
     batches = [tokens for (tokens,) in task.shard_batches("heldout", 0, 1)]
     return sum(len(tokens) * float(llama.loss(mean, tokens[None])) for tokens in batches) / sum(map(len, batches))
+
+
+def _damp_before_each_step(optimizer: torch.optim.Optimizer, llama: Llama) -> None:
+    """The optimizer has one parameter: the weights [1, numel] of a single learner."""
+    (weights,) = parameters_of(optimizer)
+    model = nn.ParameterList(llama.split(weights.detach()[0]))
+    damping = Damping(torch.optim.SGD(model.parameters()), model)
+    updates = itertools.count()
+
+    def damp(*_: object) -> None:
+        assert weights.grad is not None
+        for p, gradient in zip(model, llama.split(weights.grad[0]), strict=True):
+            p.grad = gradient
+        damping.apply([True] * len(model), DAMPED_LEARNERS, next(updates))
+
+    optimizer.register_step_pre_hook(damp)

@@ -1,9 +1,9 @@
-"""Count the steps that several hosts need for the loss of SSGD, with random partners and with `doubling`.
+"""Count the steps that several hosts need for the loss of SSGD, with and without `slow_momentum`.
 
     python -m benchmarks.measurements.time_to_loss.many_hosts NOVELS --output many-hosts.jsonl
 
 Each host is one simulated learner, with the library's codec and rescaling. The Llama has 45,000 weights, so that long
-runs are affordable. DPSGD takes SSGD's learning rate.
+runs are affordable. DPSGD takes SSGD's learning rate. As a control, SSGD also runs with DPSGD's damping.
 """
 
 import itertools
@@ -24,7 +24,8 @@ TOKENS = {"vocabulary": 384, "block_size": 16, "heldout_blocks": 4096}
 WIDTH = 32
 BETA_2 = 0.95
 LENGTH_RATIO = 1.4  # of SSGD's two runs
-TOPOLOGIES = (Matching.name, Doubling.name)
+TOPOLOGIES = (Doubling.name, Matching.name)
+METHODS = {"compressed": "DPSGD", "slow-momentum": "DPSGD with slow_momentum"}
 
 
 @exit_on_user_error(PROGRAM)
@@ -33,8 +34,8 @@ def main() -> None:
     parser.add_argument("text", type=Path, metavar="NOVELS", help="a folder of text")
     parser.add_argument("--output", type=Path, required=True, metavar="FILE.jsonl", help="its runs are not repeated")
     parser.add_argument("--hosts", type=count, nargs="+", default=[8], metavar="N", help="default: 8")
-    parser.add_argument("--compression", type=count, nargs="+", default=[7, 16], metavar="N", help="default: 7 16")
-    parser.add_argument("--topology", choices=TOPOLOGIES, nargs="+", default=TOPOLOGIES, help="default: both")
+    parser.add_argument("--compression", type=count, nargs="+", default=[32, 64], metavar="N", help="default: 32 64")
+    parser.add_argument("--topology", choices=TOPOLOGIES, nargs="+", default=TOPOLOGIES[:1], help="default: doubling")
     parser.add_argument("--steps", type=count, default=1400, help="default: %(default)s")
     parser.add_argument("--batch", type=count, default=64, help="of all hosts together (default: %(default)s)")
     parser.add_argument("--lr", type=float, default=0.008, help="default: %(default)s")
@@ -48,17 +49,22 @@ def main() -> None:
     loss = Results(args.text, args.output, args.reuse_older, **TOKENS).loss
     seeds = range(1, args.seeds + 1)
     baselines = [RunSettings("ddp", 1, WIDTH, args.batch, args.steps, seed, args.lr, BETA_2) for seed in seeds]
-    rows = [["SSGD", "", "", median_and_range([loss(run) for run in baselines], 3), "1"]]
-    for hosts, compression, pairs in itertools.product(args.hosts, args.compression, args.topology):
-        losses = []
+
+    def figures(runs: list[RunSettings]) -> list[str]:
+        """Return the cells of a method, which has a run for each of the baselines."""
         multiples = []
-        for baseline in baselines:
+        for run, baseline in zip(runs, baselines, strict=True):
             shorter = replace(baseline, steps=round(args.steps / LENGTH_RATIO))
-            run = replace(baseline, method="compressed", learners=hosts, compression=compression, pairs=pairs)
-            losses.append(loss(run))
             multiples.append(multiple_of_steps(loss(run), loss(baseline), loss(shorter), LENGTH_RATIO))
-        rows.append([str(hosts), str(compression), pairs, median_and_range(losses, 3), median_and_range(multiples, 2)])
-    print(markdown(["Hosts", "N", "Topology", "Held-out loss", "Steps over SSGD's"], rows))
+        return [median_and_range([loss(run) for run in runs], 3), median_and_range(multiples, 2)]
+
+    rows = [["SSGD", "", "", "", *figures(baselines)]]
+    damped = [replace(baseline, method="ddp-damped") for baseline in baselines]
+    rows.append(["Control: SSGD with damping", "", "", "", *figures(damped)])
+    for method, hosts, compression, pairs in itertools.product(METHODS, args.hosts, args.compression, args.topology):
+        runs = [replace(run, method=method, learners=hosts, compression=compression, pairs=pairs) for run in baselines]
+        rows.append([METHODS[method], str(hosts), str(compression), pairs, *figures(runs)])
+    print(markdown(["Method", "Hosts", "N", "Topology", "Held-out loss", "Steps over SSGD's"], rows))
 
 
 if __name__ == "__main__":

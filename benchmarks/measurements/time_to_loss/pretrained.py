@@ -5,13 +5,13 @@
 Each run is a job of the training programs, and all take SSGD's learning rate. One rank stands for a host, whose ranks
 would average their gradients. The methods are:
 
-    ssgd             one rank with the whole batch
-    ssgd-short       a control: the same with DPSGD's short steps along sharp directions
-    powersgd-R       PyTorch's PowerSGD of rank R. It is linear, so two ranks compute the steps of any number of hosts
-    alone            a control: learners that average their weights only at the end
-    TOPOLOGY-N       DPSGD with compression=N, such as doubling-64
-    TOPOLOGY-N-long  a control: the same without those short steps
-    elastic-N        an elastic job with asynchronous learners, `doubling` and compression=N
+    ssgd                 one rank with the whole batch
+    ssgd-damped          a control: the same with DPSGD's damping of the gradients
+    powersgd-R           PyTorch's PowerSGD of rank R. It is linear, so two ranks compute the steps of any number
+    alone                a control: learners that average their weights only at the end
+    TOPOLOGY-N           DPSGD with compression=N, such as doubling-64
+    TOPOLOGY-N-undamped  a control: the same with damp_gradients=false
+    elastic-N            an elastic job with asynchronous learners, `doubling` and compression=N
 """
 
 import json
@@ -29,9 +29,9 @@ from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 
 PROGRAM = "python -m benchmarks.measurements.time_to_loss.pretrained"
-METHOD = re.compile(r"ssgd(-short)?|alone|(powersgd|elastic)-[1-9]\d*|(matching|doubling)-[1-9]\d*(-long)?")
-CONTROLS = "benchmarks.measurements.time_to_loss.controls"
-DEFAULT_METHODS = ("ssgd", "ssgd-short", "powersgd-5", "alone", "doubling-64")
+METHOD = re.compile(r"ssgd(-damped)?|alone|(powersgd|elastic)-[1-9]\d*|(matching|doubling)-[1-9]\d*(-undamped)?")
+DAMPED_SSGD = "benchmarks.measurements.time_to_loss.damped_ssgd"
+DEFAULT_METHODS = ("ssgd", "ssgd-damped", "powersgd-5", "alone", "doubling-64")
 
 
 class Experiment(NamedTuple):
@@ -51,7 +51,7 @@ EXPERIMENTS = {
     ),
     "minilm": Experiment("nlp", "fine-tune-encoder", 2e-4, 80, ("batch_size=32", "min_rank_batch=4")),
     "distilgpt2": Experiment("nlp", "fine-tune-gpt2", 5e-5, 150, ("data_options.heldout_blocks=256",)),
-    # Thinner adapters have no sharp directions
+    # Thinner adapters are not damped
     "distilgpt2-lora": Experiment(
         "nlp", "fine-tune-gpt2", 5e-4, 150, ("data_options.heldout_blocks=256", "model_options.lora_rank=32")
     ),
@@ -87,12 +87,11 @@ class Run:
     def program(self) -> list[str]:
         """Return the arguments that make Python run the training program."""
         module = f"benchmarks.{EXPERIMENTS[self.model].domain}.train"
-        variant = self.method.split("-")[-1]
-        return ["-m", CONTROLS, variant, module] if variant in ("short", "long") else ["-m", module]
+        return ["-m", DAMPED_SSGD, module] if self.method == "ssgd-damped" else ["-m", module]
 
     def keys(self) -> list[str]:
         """Return the keys of the recipe that choose the method."""
-        name, _, number = self.method.removesuffix("-long").partition("-")
+        name, _, number = self.method.removesuffix("-undamped").partition("-")
         if name == "ssgd":
             return ["algo=ssgd"]
         if name == "powersgd":
@@ -101,7 +100,8 @@ class Run:
             return ["topology=matching", f"local_steps={self.steps + 1}"]
         if name == "elastic":
             return ["algo=adpsgd", "topology=doubling", f"compression={number}"]
-        return [f"topology={name}", f"compression={number}"]
+        control = ["damp_gradients=false"] if self.method.endswith("-undamped") else []
+        return [f"topology={name}", f"compression={number}", *control]
 
 
 def train(run: Run, data: Path) -> Row:

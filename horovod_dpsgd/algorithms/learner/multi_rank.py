@@ -20,15 +20,14 @@ import torch
 from torch import Tensor, distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.algorithms.learner.learner_gradients import LearnerGradients, Phase
-from horovod_dpsgd.algorithms.learner.replica import Replica
+from horovod_dpsgd.algorithms.learner.replica import Replica, State
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.gossip.blocks import has_strides
 from horovod_dpsgd.gossip.buckets import all_gather_, in_buckets
 from horovod_dpsgd.job.elastic.shared_memory import SharedMemoryGroup
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters, checksum
+from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.pytorch import process_groups, timeline
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 
@@ -66,8 +65,6 @@ class Replicated(Replica):
 
         fixed = learners.fixed_group
         self._is_elastic = fixed is not learners  # DDP's group is then the learner, and no rank calls `join()`
-        # Stochastic rounding can leave the ranks' weights unequal at a handover
-        self.may_load_unequal_weights = self._is_elastic
         self.gradients = gradients_of_learner(learners, members, parameters_of(optimizer)[0].device)
         self.gradients.add(optimizer, model)
         if not self._is_elastic:
@@ -206,11 +203,14 @@ class Replicated(Replica):
     def close(self) -> None:
         self.gradients.remove(self.optimizer)
 
-    def check_loaded_weights(self) -> None:
-        # Ranks clip differently if the norm includes their own parameters
-        if self.may_load_unequal_weights or rank_local.unclaimed(self.model):
+    def placement(self) -> State:
+        return {} if self._is_elastic else {"learner": self.counterparts.rank}
+
+    def check_placement(self, state: State) -> None:
+        """The weights do not tell: unlike processors, or a layer's own updates, leave a learner's ranks unequal."""
+        if self._is_elastic:
             return
-        own = (self.counterparts.rank, checksum(self._parameters.parameters))
+        own = (self.counterparts.rank, state.get("learner"))
         distinct = set(self.learners.gather(own))  # one for each learner, if its ranks agree
         if len(distinct) > self.counterparts.size:
             raise ModelError("the ranks of a learner have loaded different weights: place ranks on hosts as before")

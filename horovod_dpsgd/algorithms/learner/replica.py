@@ -40,7 +40,6 @@ class Replica:
         rank: This rank's index among the learner's ranks that exchange together.
         size: The number of those ranks.
         is_sharded_by_rows: Whether each shard is known to be consecutive rows. A script may cut tensors in any way.
-        may_load_unequal_weights: Whether `check_loaded_weights` accepts a learner whose ranks differ.
         state_key: The entry of a state dict for the state of this rank's exchange, if that fits no other rank.
         topology_suffix: What results and saved states add to the name of the topology.
     """
@@ -49,7 +48,6 @@ class Replica:
     size = 1
     is_sharded = False
     is_sharded_by_rows = False
-    may_load_unequal_weights = False
     state_key: str | None = None
     topology_suffix = ""
 
@@ -137,8 +135,12 @@ class Replica:
 
     # States
 
-    def check_loaded_weights(self) -> None:
-        """Raise ModelError if the ranks have loaded weights that do not belong together."""
+    def placement(self) -> State:
+        """Return the entries of a saved state that say which learner this rank belongs to. Not collective."""
+        return {}
+
+    def check_placement(self, state: State) -> None:
+        """Raise ModelError if the ranks of a learner have loaded the states of different learners."""
 
     def whole_state(self, state: State) -> State:
         """Return the optimizer's state in a form that fits any number of ranks, once its shards are gathered."""

@@ -11,8 +11,8 @@ by c during the update (`groups`), if the optimizer normalizes its step (`optimi
 learners share, and `rows` corrects what has a gradient only in some steps.
 
 A learner's second moment also rests on 1/n of the samples, which harms rare tokens and classes. `second_moment` makes
-up for that. The longer steps let learners drift further apart. That costs most along the `sharp_directions` of each
-matrix, where they therefore stay short. `slow_momentum` reduces the drift in all directions instead.
+up for that. The longer steps let learners drift further apart. That costs most along the sharpest directions of each
+matrix, which `damping` takes out of the gradient. `slow_momentum` reduces the drift in all directions.
 
 Limits:
 

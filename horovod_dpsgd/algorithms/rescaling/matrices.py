@@ -1,6 +1,7 @@
-"""View a layer's weights as a matrix [outputs, inputs], and multiply this rank's part of it with a few vectors."""
+"""View the gradients of layers as matrices [outputs, inputs], whatever their shape, memory format and sharding."""
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
@@ -14,33 +15,32 @@ TRANSPOSED_CONVOLUTIONS = (nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTransp
 
 
 class Matrix(NamedTuple):
-    """How a parameter is a matrix A. The methods take this rank's part of it, or of a tensor like it.
-
-    Vectors are stacked as rows, with which a CPU multiplies twice as fast as with columns.
+    """How a parameter is a matrix. Parameters with equal ones can be stacked.
 
     Attributes:
         shape: The numbers of outputs and inputs of the whole parameter.
+        outputs: Those that this rank holds.
+        inputs: The same.
         axes: The order in which its axes are flattened. It follows the memory, so that nothing is copied.
-        rows: The rows that this rank holds of the flattened parameter.
-        columns: The columns that it holds.
-        is_transposed: Whether these rows are the inputs.
-        piece_size: About the most elements that a temporary tensor may have.
+        is_transposed: Whether the rows of the flattened parameter are the inputs.
+        has_whole_rows: Whether all ranks hold all inputs of their outputs.
     """
 
     shape: tuple[int, int]
+    outputs: range
+    inputs: range
     axes: tuple[int, ...]
-    rows: slice
-    columns: slice
     is_transposed: bool
-    piece_size: int
+    has_whole_rows: bool
 
     @classmethod
-    def of(cls, p: Tensor, is_transposed: bool, piece_size: int) -> "Matrix | None":
+    def of(cls, p: Tensor, is_transposed: bool) -> "Matrix | None":
         """Return the matrix of a parameter, or None if it has none that is wide enough."""
         shard = local(p)
         if p.dim() < 2 or not p.is_floating_point() or not is_dense(shard):
             return None
-        if p.dim() > 2 and any(getattr(placement, "dim", 0) for placement in getattr(p, "placements", ())):
+        cut_axes = {placement.dim for placement in getattr(p, "placements", ()) if hasattr(placement, "dim")}
+        if p.dim() > 2 and any(cut_axes):
             return None  # its shards are no blocks of the matrix
         # A convolution's kernel belongs to its inputs, whereas experts [experts, outputs, inputs] share their inputs
         has_experts = p.dim() == 3 and p.shape[2] >= NARROWEST
@@ -55,51 +55,31 @@ class Matrix(NamedTuple):
         offset = int(part_of(torch.empty(p.shape, device="meta"), p).storage_offset())
         first_row, first_column = divmod(offset, width)
         own_height, own_width = shard.shape if p.dim() == 2 else (shard.numel() // width, width)
-        rows = slice(first_row, first_row + own_height)
-        columns = slice(first_column, first_column + own_width)
-        shape = (width, height) if is_transposed else (height, width)
-        return cls(shape, axes, rows, columns, is_transposed, piece_size)
+        rows = range(first_row, first_row + own_height)
+        columns = range(first_column, first_column + own_width)
+        if is_transposed:
+            return cls((width, height), columns, rows, axes, is_transposed, has_whole_rows=0 not in cut_axes)
+        return cls((height, width), rows, columns, axes, is_transposed, has_whole_rows=1 not in cut_axes)
 
-    def multiply(self, tensor: Tensor, vectors: Tensor, out: Tensor, transposed: bool = False) -> None:
-        """Multiply A, or its transpose, with each vector. Write this rank's terms into their places in `out`."""
-        if not tensor.numel():
-            return
-        block = tensor.permute(self.axes).reshape(self.rows.stop - self.rows.start, -1)
-        if transposed == self.is_transposed:
-            block = block.T
-            factors = vectors[:, self.columns]
-            results = out[:, self.rows]
-        else:
-            factors = vectors[:, self.rows]
-            results = out[:, self.columns]
-        if block.dtype == out.dtype:
-            torch.mm(factors, block, out=results)
-            return
-        pieces = math.ceil(block.numel() / self.piece_size)
-        for piece, result in zip(block.chunk(pieces, dim=1), results.chunk(pieces, dim=1), strict=True):
-            torch.mm(factors, piece.to(out.dtype), out=result)
+    def stack(self, tensors: Sequence[Tensor]) -> Tensor:
+        """Return this rank's parts of tensors like the parameter as one tensor [tensors, outputs, inputs].
 
-    def add_product(self, tensor: Tensor, outputs: Tensor, inputs: Tensor, where: Tensor) -> None:
-        """Add `outputs.T @ inputs` to A, except at the places at which A or the tensor `where` is zero."""
-        if not tensor.numel():
-            return
-        left = (inputs if self.is_transposed else outputs)[:, self.rows]
-        right = (outputs if self.is_transposed else inputs)[:, self.columns]
-        pieces = math.ceil(tensor.numel() / self.piece_size)
-        targets = tensor.permute(self.axes).chunk(pieces)
-        conditions = where.permute(self.axes).chunk(pieces)
-        factors = left.T.split(targets[0].numel() // right.shape[1])
-        for target, condition, factor in zip(targets, conditions, factors, strict=True):
-            mask = _both_nonzero(condition, target, left.dtype)
-            target.addcmul_(torch.mm(factor, right).view(target.shape), mask)
+        That is a view of a single tensor if it can be, and else a copy.
+        """
+        views = [tensor.permute(self.axes) for tensor in tensors]
+        block = views[0][None] if len(views) == 1 else torch.stack(views)
+        if block.dtype == torch.float16:  # products of gradients would leave its range
+            block = block.float()
+        if self.is_transposed:
+            return block.reshape(len(views), len(self.inputs), len(self.outputs)).mT
+        return block.reshape(len(views), len(self.outputs), len(self.inputs))
 
-
-def _both_nonzero(one: Tensor, other: Tensor, dtype: torch.dtype) -> Tensor:
-    """Return a mask, by one kernel on a GPU. A CPU is slow with booleans, so there it has this dtype."""
-    if not one.is_cpu:
-        return torch.logical_and(one, other)
-    product = torch.mul(one, other, out=torch.empty_like(one, dtype=dtype))
-    return product.ne_(0)
+    def write_back(self, block: Tensor, tensors: Sequence[Tensor]) -> None:
+        """Give the tensors the values of their `stack`."""
+        if block.data_ptr() != tensors[0].data_ptr():
+            views = [tensor.permute(self.axes) for tensor in tensors]
+            rows = block.mT if self.is_transposed else block
+            torch._foreach_copy_(views, rows.reshape(len(views), *views[0].shape).unbind())
 
 
 def is_dense(value: object) -> bool:

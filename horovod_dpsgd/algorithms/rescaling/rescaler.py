@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import copy_state
+from horovod_dpsgd.algorithms.rescaling.damping import Damping
 from horovod_dpsgd.algorithms.rescaling.groups import Group, LongerHorizon, SplitGroups
 from horovod_dpsgd.algorithms.rescaling.optimizers import (
     Form,
@@ -29,12 +30,10 @@ from horovod_dpsgd.algorithms.rescaling.optimizers import (
 )
 from horovod_dpsgd.algorithms.rescaling.rows import Fractions, RareRows, update_rate_ratio
 from horovod_dpsgd.algorithms.rescaling.second_moment import SecondMoment
-from horovod_dpsgd.algorithms.rescaling.sharp_directions import SharpDirections, Update
 from horovod_dpsgd.algorithms.rescaling.signal import WINDOW, SignalEstimator
 from horovod_dpsgd.algorithms.rescaling.slow_momentum import SlowMomentum
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.combined import members_of
-from horovod_dpsgd.pytorch.masters import Masters
 from horovod_dpsgd.pytorch.optimizers import inside_step_hooks, parameters_of
 
 log = logging.getLogger(__name__)
@@ -45,7 +44,6 @@ ACCUMULATOR_KEY = "initial_accumulator_value"  # of optimizers that sum all squa
 SPARSE_OPTIMIZERS = {"SparseAdam", "Adagrad"}  # they update only the rows that a sparse gradient has
 PROFILE_OVERHEAD = 0.07  # what profiles may add to an exchange's bytes. With the sketches it stays below a tenth
 ADAFACTOR_SHORTFALL = 1.15  # a step that is shorter than DDP's by this factor gets a warning
-ALL_DIRECTIONS_KEY = "rescales_all_directions"
 NO_PEAKS = torch.zeros(2, 0, dtype=torch.float64, device="cpu")
 
 Closure = Callable[[], Any]
@@ -73,17 +71,15 @@ class Rescaler:
         exchanged_bytes: What a rank sends for each weight in a step, which limits the size of `profiles`.
         slow_momentum: Whether to spread each update over many steps (see `slow_momentum`).
         ignores_sharding: As in `SignalEstimator`.
-        masters: As in `SharpDirections`.
+        damps_gradients: Whether to change the gradients before the step (see `damping`).
 
     Attributes:
         factors: Each parameter's factor in the last update, in the order of the optimizer's groups.
-        rescales_all_directions: Whether steps are also longer along `sharp_directions`, because the run began that way.
 
     Raises:
         ValueError: If this optimizer's updates cannot be rescaled.
     """
 
-    rescales_all_directions = False
     _has_suggested = False  # in this process
 
     def __init__(
@@ -100,7 +96,7 @@ class Rescaler:
         exchanged_bytes: float = 4,
         slow_momentum: bool = False,
         ignores_sharding: bool = False,
-        masters: Masters | None = None,
+        damps_gradients: bool = True,
     ) -> None:
         self._optimizer = optimizer
         self._model = model
@@ -121,7 +117,8 @@ class Rescaler:
         self._horizons: dict[int, LongerHorizon] = {}
         self._second_moment = SecondMoment(optimizer, model, PROFILE_OVERHEAD * WINDOW * exchanged_bytes)
         self.profiles = self._second_moment.profiles
-        self._sharp_directions = SharpDirections(optimizer, model, masters)
+        self._damps_gradients = damps_gradients
+        self._damping = Damping(optimizer, model)
         self._initial_state = self._copy_of_state()
 
     @property
@@ -170,18 +167,19 @@ class Rescaler:
         splits: list[SplitGroups] = []
         has_gradients = closure is None
         is_observed = False
-        has_noted_weights = False
         job_step = self._step()
         gain = self._slow_momentum.gain(self._learners()) if self._slow_momentum else 1
 
         def begin() -> None:
             nonlocal is_observed
-            if has_gradients and not is_observed:
+            if splits or not has_gradients:
+                return
+            self._damp_gradients()
+            if not is_observed:
                 is_observed = True
                 self.observe()
                 self._note_rows()
-            if has_gradients and not splits:
-                self._split_groups(gain, splits)
+            self._split_groups(gain, splits)
 
         def end() -> None:
             if splits:
@@ -200,41 +198,18 @@ class Rescaler:
             begin()
             return loss
 
-        # Unlike the split groups, these two span all calls of a closure, between which SAM moves the weights and back
-        def before_step() -> None:
-            nonlocal has_noted_weights
-            if self._shortens_sharp_directions() and not has_noted_weights:
-                self._sharp_directions.before_update()
-                has_noted_weights = True
-            begin()
-
-        def after_step() -> None:
-            nonlocal has_noted_weights
-            end()
-            if has_noted_weights and is_observed:
-                self._sharp_directions.after_update(self._describe_updates())
-            has_noted_weights = False
-
         try:
-            with inside_step_hooks(self._optimizer, before_step, after_step):
+            with inside_step_hooks(self._optimizer, begin, end):
                 yield evaluate if closure else None
-            after_step()
         finally:
             end()
 
-    def _shortens_sharp_directions(self) -> bool:
-        """One learner must stay DDP, and `slow_momentum` already shortens the step in all directions."""
-        return self._learners() > 1 and not (self.rescales_all_directions or self._slow_momentum)
-
-    def _describe_updates(self) -> list[Update | None]:
-        """Return the last update of each parameter whose gradient the optimizer normalizes, and None for the others."""
-        updates: list[Update | None] = []
-        for (_, group, traits), factor, rate_ratio in zip(self._held(), self.factors, self._rate_ratios, strict=False):
-            decay = group.get("weight_decay", 0) if traits.rule is Rule.DECOUPLED else 0
-            # The part of a factor that makes up for steps without a gradient is not taken back
-            update = Update(factor / rate_ratio, group["lr"], decay * rate_ratio, bool(group.get("maximize")))
-            updates.append(update if traits.form is Form.GRADIENT else None)
-        return updates
+    def _damp_gradients(self) -> None:
+        n = self._learners()
+        if self._damps_gradients and n > 1:  # one learner must stay DDP
+            ignored = ddp.ignored(self._model)
+            are_damped = [traits.form is Form.GRADIENT and id(p) not in ignored for p, _, traits in self._held()]
+            self._damping.apply(are_damped, n, self.updates)
 
     def _split_groups(self, gain: float, splits: list[SplitGroups]) -> None:
         """Give the parameters their rescaled learning rates, and append to `splits` what undoes that."""
@@ -355,10 +330,7 @@ class Rescaler:
 
     def state_dict(self) -> dict[str, Any]:
         """Return a copy of the state in host memory. The estimates have one key, from the first rescaled update on."""
-        state: dict[str, Any] = {"rescaling": self._copy_of_state()} if self.updates else {}
-        if self.rescales_all_directions:
-            state[ALL_DIRECTIONS_KEY] = True
-        return state
+        return {"rescaling": self._copy_of_state()} if self.updates else {}
 
     def _copy_of_state(self) -> dict[str, Any]:
         state = {
@@ -370,7 +342,7 @@ class Rescaler:
             "peaks": torch.stack(self._amsgrad_peaks),
             "rows": self._rows.state_dict(),
             "second_moment": self._second_moment.state_dict(),
-            "sharp_directions": self._sharp_directions.state_dict(),
+            "damping": self._damping.state_dict(),
         }
         if self._slow_momentum:
             state["slow_momentum_updates"] = self._slow_momentum.updates
@@ -389,8 +361,7 @@ class Rescaler:
         self._rows.load_state_dict(own["rows"])
         self._amsgrad_peaks = MeanSquares(*own["peaks"])
         self._second_moment.load_state_dict(own["second_moment"])
-        self._sharp_directions.load_state_dict(own["sharp_directions"])
-        self.rescales_all_directions = state.get(ALL_DIRECTIONS_KEY, False)
+        self._damping.load_state_dict(own["damping"])
         if self._slow_momentum:  # the state may have been saved without that option
             self._slow_momentum.updates = own.get("slow_momentum_updates", {})
 

@@ -1,1 +1,1 @@
-"""Decide what is sent: the topology for the hosts, the compression for the link, and the share of each tensor."""
+"""Decide what is sent: the topology for the hosts, and the compression for the link."""

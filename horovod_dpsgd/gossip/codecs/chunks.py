@@ -1,5 +1,6 @@
 """A model's weights as rows of equal length, of which a few can be read or changed without touching the others."""
 
+import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import product
@@ -16,10 +17,11 @@ PADDING = 1e-30  # too small to matter, but not zero: chunks with dead weights a
 class Chunks:
     """The weights of each group of parameters, padded to whole chunks of `length` weights.
 
-    First comes every `stride`-th weight of all parameters of a group, then the weights next to those, and so on. A run
-    of chunks is then spread over all layers, which ends at a lower loss than averaging one layer after the other.
+    Each parameter is cut into parts. First come the first parts of all parameters of a group, then the second ones, and
+    so on. A run of chunks is then spread over all layers, which ends at a lower loss than averaging one layer after the
+    other. Parts are contiguous, so a GPU copies many of them with one launch.
 
-    groups: the indices of each group's parameters, with its stride.
+    groups: the indices of each group's parameters, with the number of parts.
     at_once: how many chunks to compute with at a time, to bound the memory.
     model_bytes: the size of the model on this device, if `parameters` are only a part of it.
     """
@@ -34,14 +36,15 @@ class Chunks:
     ) -> None:
         self._parameters = parameters
         self.length = length
-        self._strides = {index: stride for indices, stride in groups for index in indices}
         self._slices: list[tuple[int, int, int, int]] = []  # a place here; a parameter's index, first weight and count
         self._end = 0
-        for indices, stride in groups:
-            for offset, index in product(range(stride), indices):
-                if size := len(range(offset, parameters.parameters[index].numel(), stride)):
-                    self._slices.append((self._end, index, offset, size))
-                    self._end += size
+        for indices, parts in groups:
+            for part, index in product(range(parts), indices):
+                numel = parameters.parameters[index].numel()
+                first, stop = (min(numel, math.ceil(numel / length) * k // parts * length) for k in (part, part + 1))
+                if first < stop:
+                    self._slices.append((self._end, index, first, stop - first))
+                    self._end += stop - first
             self._end += -self._end % length
         # On a CPU the temporary tensors should fit into the cache. On a GPU each pass costs launches
         on_gpu = scratch_elements(model_bytes or parameters.nbytes, torch.float32)
@@ -88,8 +91,7 @@ class Chunks:
                 tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
             first = max(low, start)
             last = min(high, start + size)
-            stride = self._strides[index]
-            offset += tensor.storage_offset() + (first - start) * stride
-            pieces.append(tensor.as_strided((last - first,), (stride,), offset))
+            offset += tensor.storage_offset() + first - start
+            pieces.append(tensor.as_strided((last - first,), (1,), offset))
             places.append(flat[first - low : last - low])
         return pieces, places, copies

@@ -1,8 +1,9 @@
-"""Divide a message among the tensors, so that the urgent ones are averaged more often.
+"""Divide a message among the tensors, so that small ones are averaged more often.
 
-A tensor's drift between two averages costs loss in proportion to urgency^2 / rate. For a fixed number of bytes the sum
-is least if each rate is proportional to its urgency. Tensors whose rates lie within a factor of two form a class, and
-each class gets a fixed number of the chunks in every message. Even shares are a single class.
+A tensor's drift between two averages costs loss in proportion to its squared gradient. That is roughly the same for
+small tensors and for large ones, although it takes far fewer bytes to average the small ones. For a fixed number of
+bytes the loss is then least if each tensor's rate falls with the root of its size. Tensors whose rates lie within a
+factor of two form a class, and each class gets a fixed number of the chunks in every message.
 
 Partners must find the same classes on any processor, so this uses only arithmetic that IEEE 754 defines to the bit.
 """
@@ -12,8 +13,9 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-LEAST_RATE = 1 / 4  # of the even one, since a tensor may become urgent before the next plan
-CHUNKS_PER_CLASS = 8  # in a message, on average. With fewer, rounding to whole chunks costs more than a plan gains
+MAX_PARTS = 15  # of a tensor: see `Chunks`. Each costs the host some time in every exchange that sends it
+LEAST_RATE = 1 / 4  # of the even one, so that a model's largest tensor is not left behind
+CHUNKS_PER_CLASS = 8  # in a message, on average. With fewer, rounding to whole chunks costs more than classes gain
 BISECTIONS = 40
 
 
@@ -36,20 +38,34 @@ class WeightClass(NamedTuple):
         return self.chunks / self.sent
 
 
-def divide(
-    sizes: Sequence[int], groups: Sequence[int], length: int, count: int, urgencies: Sequence[float] | None = None
-) -> list[WeightClass]:
+class Tensors(NamedTuple):
+    """What a codec must know of the tensors that it exchanges. Each list has an entry for each tensor.
+
+    Attributes:
+        sizes: The numbers of weights.
+        whole_sizes: Those of the parameters of which the tensors are parts.
+        groups: The optimizer's groups. No chunk spans two, since all weights of a chunk get the same noise.
+    """
+
+    sizes: list[int]
+    whole_sizes: list[int]
+    groups: list[int]
+
+
+def divide(tensors: Tensors, length: int, count: int, apart_up_to: int = 0) -> list[WeightClass]:
     """Return the classes, which together send `count` chunks of `length` weights, or all chunks if these are fewer.
 
     Args:
-        sizes: The number of weights of each tensor.
-        groups: The optimizer's group of each tensor. No chunk spans two.
-        urgencies: For each tensor, a number of 0 or more. None gives even shares.
+        apart_up_to: The parts of parameters up to this size share no class with those of larger ones.
     """
-    rates = _rates(sizes, urgencies, count * length) if urgencies else [1.0] * len(sizes)
+    sizes, whole_sizes, groups = tensors
+    rates = _rates(tensors, count * length)
+    indices = [index for index, size in enumerate(sizes) if size]  # a shard may be empty
+    levels = _levels([rates[index] for index in indices], max(1, count // CHUNKS_PER_CLASS))
+    keys = [2 * level + (whole_sizes[index] > apart_up_to) for level, index in zip(levels, indices, strict=True)]
     classes = []
     wanted = []
-    for members in _by_rate(sizes, rates, max(1, count // CHUNKS_PER_CLASS)):
+    for members in _grouped(indices, keys):
         by_group = _grouped(members, [groups[index] for index in members])
         chunks = sum(math.ceil(sum(sizes[index] for index in group) / length) for group in by_group)
         mean_rate = math.fsum(rates[index] * sizes[index] for index in members) / sum(sizes[index] for index in members)
@@ -59,33 +75,38 @@ def divide(
     return [each._replace(sent=sent) for each, sent in zip(classes, counts, strict=True)]
 
 
-def _rates(sizes: Sequence[int], urgencies: Sequence[float], budget: int) -> list[float]:
+def parts_of(classes: Sequence[WeightClass]) -> list[tuple[list[int], int]]:
+    """Return the groups for `Chunks`. A message holds about one part of each tensor."""
+    return [(group, min(MAX_PARTS, round(each.interval))) for each in classes for group in each.groups]
+
+
+def _rates(tensors: Tensors, budget: int) -> list[float]:
     """Return the fraction of each tensor that an exchange averages, so that it averages `budget` weights in all."""
-    even = budget / sum(sizes)
-    if even >= 1 or not any(urgencies):
-        return [1.0] * len(sizes)
+    even = budget / sum(tensors.sizes)
+    if even >= 1:
+        return [1.0] * len(tensors.sizes)
+    roots = [math.sqrt(max(1, size)) for size in tensors.whole_sizes]
 
     def rates_at(factor: float) -> list[float]:
-        return [min(1.0, max(LEAST_RATE * even, factor * urgency)) for urgency in urgencies]
+        return [min(1.0, max(LEAST_RATE * even, factor / root)) for root in roots]
 
-    low = LEAST_RATE * even / max(urgencies)
-    high = 1 / min(filter(None, urgencies))
+    low = LEAST_RATE * even * min(roots)
+    high = max(roots)
     for _ in range(BISECTIONS):
         middle = math.sqrt(low * high)
-        if math.fsum(rate * size for rate, size in zip(rates_at(middle), sizes, strict=True)) < budget:
+        if math.fsum(rate * size for rate, size in zip(rates_at(middle), tensors.sizes, strict=True)) < budget:
             low = middle
         else:
             high = middle
     return rates_at(high)
 
 
-def _by_rate(sizes: Sequence[int], rates: list[float], most: int) -> list[list[int]]:
-    """Return the tensors of at most so many classes, the fastest first. Empty tensors, as a shard may be, have none."""
-    indices = [index for index, size in enumerate(sizes) if size]
-    levels = [1 - math.frexp(rates[index] * math.sqrt(2))[1] for index in indices]  # -log2, rounded
+def _levels(rates: list[float], most: int) -> list[int]:
+    """Return a number for each rate, which grows as it falls. There are at most so many different numbers."""
+    levels = [1 - math.frexp(rate * math.sqrt(2))[1] for rate in rates]  # -log2, rounded
     while len(set(levels)) > most:
         levels = [level // 2 for level in levels]
-    return _grouped(indices, levels)
+    return levels
 
 
 def _grouped(indices: list[int], keys: list[int]) -> list[list[int]]:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.gossip.rounding import Rounding, comes_first
-from horovod_dpsgd.parameters import FlatParameters
+from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 
 HEADER_BYTES = 64  # that a transport may add to a message: the learning rate, and padding to a whole cache line
 SAMPLED = 512  # weights from which the distance of two copies is estimated
@@ -26,6 +26,7 @@ class Codec(ABC):
     """Messages are tensors [numel] of `dtype`, on the device of the weights.
 
     is_whole: whether a message is a flat copy of all weights, which an exchange can mix in place.
+    layout: identifies which weights a message holds, and in which form. None if it holds all, in their order.
     observed_updates: before how many of the updates that precede a message the codec wants to `observe` the weights.
 
     The methods take the number of the exchange, which must be equal on both partners. `weights` are the model's
@@ -35,6 +36,7 @@ class Codec(ABC):
     dtype: torch.dtype
     numel: int
     is_whole = False
+    layout: int | None = None
     observed_updates = 0
 
     @property
@@ -76,11 +78,21 @@ class Codec(ABC):
 
     def state_dict(self) -> dict[str, Any]:
         """Return what this learner needs to resume exactly."""
-        return {}
+        return {"layout": self.layout}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Load the result of `state_dict`. `state` may have other keys, or be that of another codec."""
         return None
+
+    def wrote(self, state: dict[str, Any]) -> bool:
+        """Return whether `state` is of a codec whose messages mean the same as this one's."""
+        return state.get("layout") == self.layout
+
+
+def message_bytes(weights: int, ratio: float, partners: int = 1) -> int:
+    """Return the most that a message may hold with `compression=ratio`, if an exchange has so many partners."""
+    nbytes = 4 * weights / ratio / partners - HEADER_BYTES
+    return max(ALIGNMENT, int(nbytes // ALIGNMENT) * ALIGNMENT)
 
 
 class CopyCodec(Codec):

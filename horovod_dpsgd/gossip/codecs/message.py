@@ -63,12 +63,8 @@ def _regridded(message: Message, other: Message) -> Message:
     return message._replace(scales=scales, codes=codes)
 
 
-def compare(sent: Message, received: Message, sees_below_grid: bool) -> tuple[Tensor, Tensor]:
-    """Return the estimate of y' - y, and the distance that each chunk's grid should suit: NaN if it is left out.
-
-    Args:
-        sees_below_grid: Whether to measure a distance that is far smaller than the grid, as a widened one may be.
-    """
+def compare(sent: Message, received: Message) -> tuple[Tensor, Tensor]:
+    """Return the estimate of y' - y, and the distance that each chunk's grid should suit: NaN if it is left out."""
     own = _regridded(sent, received)
     other = _regridded(received, sent)
     coarser = torch.maximum(*((message.scales >> 2) + message.has_zeros for message in (own, other)))
@@ -85,9 +81,9 @@ def compare(sent: Message, received: Message, sees_below_grid: bool) -> tuple[Te
     steps.masked_fill_(steps == levels / -2, 0)  # half the way round has no sign
 
     in_steps = (variance - ROUNDING_VARIANCE).clamp_(min=0).sqrt_()
-    if sees_below_grid:
-        in_steps = torch.maximum(in_steps, variance.clamp(max=SPARSE_VARIANCE).mul_(math.sqrt(math.pi / 2)))
-        in_steps.masked_fill_(levels <= 2, 0)  # such unlike grids have too few bits in common to show anything
+    # The distance may be far smaller than a widened grid
+    in_steps = torch.maximum(in_steps, variance.clamp(max=SPARSE_VARIANCE).mul_(math.sqrt(math.pi / 2)))
+    in_steps.masked_fill_(levels <= 2, 0)  # such unlike grids have too few bits in common to show anything
     distance = in_steps * grid_of(coarser)
     # Codes that have wrapped around only give a lower bound. The probe gives the magnitude, as after a load. Twice
     # that keeps up with a distance that is still growing, as in a warm-up

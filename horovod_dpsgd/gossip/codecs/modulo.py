@@ -1,4 +1,4 @@
-"""The codec of `compression=N`: a share of the weights in each exchange, as modulo codes of four bits.
+"""The codec of `compression=N` for changing partners: a share of the weights, as modulo codes of four bits.
 
 Partners' weights are close, so their high bits need not be sent (Moniqua: Lu and De Sa 2020, arXiv 2002.11787).
 The weights are cut into chunks, and the exchanges take the chunks in turn. For a chunk x, after `extrapolation`:
@@ -12,10 +12,10 @@ Each learner takes h from the chunk's earlier exchanges, so no round trip is nee
 and shrinks slowly, and partners take over the coarser one. So all learners have nearly the same grids, which suit the
 pairs that are furthest apart. A chunk that has moved further than usual, as all have before their first exchange, gets
 a wider grid for one message (see `movement`). If two grids differ, both partners use the resolution of the coarser and
-the range of the finer. d depends only on the two messages, so it keeps the mean even where it is wrong. The host waits
-for a GPU only to change the plan.
+the range of the finer. d depends only on the two messages, so it keeps the mean even where it is wrong. The host never
+waits for a GPU.
 
-The plan says how often each tensor is averaged (see `classes`). Without one, all are averaged equally often.
+Small tensors are averaged more often (see `classes`), except by asynchronous learners.
 
 Rounding noise would end the zeros of a pruned model, and wake the dead filters of a pretrained one. So in a chunk with
 weights far below the grid, the lowest bit of each code says instead whether the weight at that place is such a zero,
@@ -33,9 +33,11 @@ from __future__ import annotations
 import copy
 import hashlib
 import math
-from collections.abc import Callable, Iterator, Sequence
+import zlib
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -44,9 +46,8 @@ from torch import Tensor
 
 from horovod_dpsgd.gossip.codecs import classes, grids, share_order
 from horovod_dpsgd.gossip.codecs.chunks import Chunks
-from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES, Codec, Messages
+from horovod_dpsgd.gossip.codecs.codec import Codec, Messages, message_bytes
 from horovod_dpsgd.gossip.codecs.extrapolation import Extrapolation, copy_past
-from horovod_dpsgd.gossip.codecs.grids import FINEST as FINEST
 from horovod_dpsgd.gossip.codecs.grids import distance_of, grid_of
 from horovod_dpsgd.gossip.codecs.message import LEVELS, WIDENED, Message, compare, dead_marks, packed, unpacked
 from horovod_dpsgd.gossip.codecs.movement import MASKED, Movement
@@ -57,7 +58,6 @@ from horovod_dpsgd.topology import Topology, is_doubling
 # Weights in a chunk. Short chunks rotate badly, and are only for tiny models
 MIN_LENGTH = 64
 MAX_LENGTH = 1024
-MAX_STRIDE = 15  # beyond it, each weight that is read would cost a whole cache line
 CHUNK_HEADER = 5  # bytes: the first rotated weight in float32, and the scale
 MIN_SHARES = 3  # to extrapolate, which takes a copy of a share. The topology `doubling` always extrapolates
 LARGE_PART = 1 / 8  # of the weights. The pending corrections of more leave a GPU room only for small batches
@@ -68,13 +68,13 @@ USUAL_MOVEMENT = 4  # times the squared distance, for a chunk whose grid is know
 class ModuloCodec(Codec):
     """Sends at most 1/`ratio` of the weights' float32 size to all partners together, but at least one chunk to each.
 
-    groups: the optimizer's group of each parameter. No chunk spans two, since all its weights get the same noise.
+    groups, whole_sizes: see `classes.Tensors`. By default the tensors are whole parameters.
     device: of the weights that the methods get, if it is not that of the parameters.
     has_bounded_updates: whether the optimizer normalizes its updates, as Adam does. Only then are weights extrapolated.
     model_bytes: see `Chunks`.
-    is_asynchronous: whether pairs average at their own pace. `doubling` is then treated like any other topology.
+    is_asynchronous: whether pairs average at their own pace. `doubling` is then treated like any other topology, and
+        all tensors are averaged equally often, as `part` needs.
     chunks: reads and changes the weights. The codec never touches them in another way.
-    urgencies: those of the last `plan`, or None.
 
     Messages may also be in host memory. The device then holds only one batch of their chunks at a time.
     """
@@ -92,18 +92,19 @@ class ModuloCodec(Codec):
         has_bounded_updates: bool = False,
         model_bytes: int = 0,
         is_asynchronous: bool = False,
+        whole_sizes: Sequence[int] = (),
     ) -> None:
         graph = topology.graph
         device = device or parameters.device
         partners = max(len(graph.partners(t, rank)) for t in range(graph.period) for rank in range(graph.size))
         self._sizes = [p.numel() for p in parameters.parameters]
-        budget = 4 * sum(self._sizes) / ratio / max(1, partners) - HEADER_BYTES
-        budget = max(ALIGNMENT, budget // ALIGNMENT * ALIGNMENT)
+        budget = message_bytes(sum(self._sizes), ratio, max(1, partners))
         length = min(MAX_LENGTH, max(MIN_LENGTH, 2 ** int(math.log2(budget / 4))))
-        (even,) = classes.divide(self._sizes, groups, length, max(1, int(budget // (length // 2 + CHUNK_HEADER))))
-        self._divide = partial(classes.divide, self._sizes, groups, length, even.sent)
-        self._cut = partial(Chunks, parameters, length=length, device=device, model_bytes=model_bytes)
-        self._even_stride = _stride(sum(self._sizes) / (2 * budget))
+        whole_sizes = [1] * len(self._sizes) if is_asynchronous else whole_sizes or self._sizes
+        tensors = classes.Tensors(self._sizes, list(whole_sizes), list(groups))
+        self._classes = classes.divide(tensors, length, max(1, budget // (length // 2 + CHUNK_HEADER)))
+        self.layout = zlib.crc32(repr(("modulo", self._sizes, self._classes)).encode())
+        self.chunks = Chunks(parameters, classes.parts_of(self._classes), length, device, model_bytes)
         self._topology = topology
         self._is_interleaved = is_doubling(graph) and not is_asynchronous
         self._position: int | None = None  # the first chunk of a share that does not move on
@@ -112,58 +113,30 @@ class ModuloCodec(Codec):
         bits = torch.frombuffer(digest, dtype=torch.uint8).view(SIGN_PATTERNS, length) % 2
         # A copy from the host is complete when it returns, unlike a kernel. So any stream may use these at once
         self._signs = (bits.float() * 2 - 1).to(device)
-        self.urgencies: list[float] | None = None
-        self._lay_out([even])
-        self._resize(even.sent)
-        self._full_count = self._count
-        extrapolates = has_bounded_updates and (even.interval >= MIN_SHARES or self._is_interleaved)
-        self.observed_updates = 2 if extrapolates else 0
-        self._of_parts: dict[tuple[int | None, int], Extrapolation] = {}  # by their first chunk and their size
-        self._runaway = RunawayCheck(interval=max(8, math.ceil(even.interval)))
-
-    def _lay_out(self, weight_classes: list[classes.WeightClass]) -> None:
-        """Cut the weights into the chunks of these classes, one class after the other. Nothing is known of them yet."""
-        device = self._signs.device
-        self._classes = weight_classes
-        strides = [_stride(each.interval) for each in weight_classes]
-        horizons = [each.interval * self._topology.local_steps for each in weight_classes]
-        if len(weight_classes) == 1:
-            strides = [self._even_stride]
-            self._extrapolation = Extrapolation(horizons[0])
-        else:
-            by_row = np.repeat(horizons, [each.sent for each in weight_classes])
-            self._extrapolation = Extrapolation(torch.from_numpy(by_row).float()[:, None].to(device))
-        pairs = zip(weight_classes, strides, strict=True)
-        self.chunks = self._cut([(group, stride) for each, stride in pairs for group in each.groups])
         self._scales = grids.first_scales(len(self.chunks), device)
         self._movement = Movement(len(self.chunks), self._signs[0])
-        # An older run goes on as it began while it keeps its chunks: its grids fit, and its dead weights have woken
-        self._rounds_as_format_20 = False
+        self._extrapolation = Extrapolation(self._horizons())
+        self._resize(sum(each.sent for each in self._classes))
+        self._full_count = self._count
+        interval = len(self.chunks) / self._count
+        extrapolates = has_bounded_updates and (interval >= MIN_SHARES or self._is_interleaved)
+        self.observed_updates = 2 if extrapolates else 0
+        self._of_parts: dict[tuple[int | None, int], Extrapolation] = {}  # by their first chunk and their size
+        self._runaway = RunawayCheck(interval=max(8, math.ceil(interval)))
 
-    def plan(self, urgencies: list[float], weights: list[Tensor]) -> None:
-        """Average each tensor at a rate in proportion to its urgency, from the next message on.
-
-        All learners must call it with the same urgencies between the same exchanges, while no message is in flight.
-        """
-        self.urgencies = urgencies
-        weight_classes = self._divide(urgencies)
-        if weight_classes == self._classes:
-            return
-        squares = grids.measured_squares(self._scales)
-        self._for_all_chunks(weights, lambda run, values: self._movement.note([run], values, squares[run]))
-        distances = self.distances()
-        self._lay_out(weight_classes)
-        self.start(weights)
-        self.expect(distances)
+    def _horizons(self) -> float | Tensor:
+        """Return the steps between two averages of a weight: one number, or a column with a row for each sent chunk."""
+        horizons = [each.interval * self._topology.local_steps for each in self._classes]
+        if len(horizons) == 1:
+            return horizons[0]
+        by_row = np.repeat(horizons, [each.sent for each in self._classes])
+        return torch.from_numpy(by_row).float()[:, None].to(self._signs.device)
 
     def start(self, weights: list[Tensor]) -> None:
-        self._for_all_chunks(weights, self._movement.start)
-
-    def _for_all_chunks(self, weights: list[Tensor], visit: Callable[[slice, Tensor], object]) -> None:
         batch = min(self.chunks.at_once, self._full_count)  # so that it takes no more memory than a message does
         for first in range(0, len(self.chunks), batch):
             run = slice(first, min(first + batch, len(self.chunks)))
-            visit(run, self.chunks.read(weights, run))
+            self._movement.start(run, self.chunks.read(weights, run))
 
     def distances(self) -> list[float]:
         """Return a weighted mean over each tensor's chunks, in which the most distant ones count most.
@@ -183,7 +156,6 @@ class ModuloCodec(Codec):
         for index, run in self.chunks.spans():
             squares[run] = squares[run].clip(min=distances[index] ** 2)
         self._scales.fill_(grids.FIRST_SCALE)
-        self._rounds_as_format_20 = False
         self._movement.assume(growth=torch.from_numpy(squares).float(), usual=0)
 
     def _resize(self, count: int) -> None:
@@ -194,7 +166,7 @@ class ModuloCodec(Codec):
     def part(self, position: float, fraction: float) -> ModuloCodec:
         """Return a codec with the same grids, whose share always covers this `fraction` of the weights from `position`.
 
-        Both are relative, so that they mean the same for ranks whose shards have different sizes. It needs even shares.
+        Both are relative, so that they mean the same for ranks whose shards have different sizes.
         """
         part = copy.copy(self)
         part._resize(math.ceil(round(fraction * len(self.chunks), 6)))
@@ -236,17 +208,16 @@ class ModuloCodec(Codec):
             distance = distance_of(measured)
             squares = distance.square()
             widened = grids.widened(squares, self._movement.note(runs, values, squares))
-            exponents = message.scales.copy_(measured if self._rounds_as_format_20 else widened) >> 2
+            exponents = message.scales.copy_(widened) >> 2
             grid = grid_of(exponents)
-            marks = (values == 0).view(torch.uint8) if self._rounds_as_format_20 else dead_marks(values, grid)
-            message.codes.copy_(packed(marks))
+            message.codes.copy_(packed(dead_marks(values, grid)))
             has_zeros = message.codes.amax(1, keepdim=True).clamp_(max=1)
             # Not the wider scales: large updates must not raise the limit of their own prediction
             self._extrapolation.apply(exchange, rows, values, distance)
             torch.threshold_(values, MASKED, 0).mul_(self._signs[exchange % SIGN_PATTERNS])
             values = _fourier(values)
             lowest_byte = message.probes.copy_(values[:, :1]).view(torch.uint8)[:, :1]
-            lowest_byte.bitwise_and_(0xFE if self._rounds_as_format_20 else 0xFE - WIDENED).add_(has_zeros)
+            lowest_byte.bitwise_and_(0xFE - WIDENED).add_(has_zeros)
             lowest_byte.add_(message.scales > measured, alpha=WIDENED)
             # Offsets of a third keep tiny weights away from a step of the grid. These two make all grids nested
             offsets = torch.where(exponents % 2 == 0, LEVELS / 3, 2 * LEVELS / 3)
@@ -265,7 +236,7 @@ class ModuloCodec(Codec):
             sizes = [run.stop - run.start for run in runs]
             for message, share in others:
                 received = self._parts(message, rows).to(self._signs.device)
-                difference, distance = compare(sent, received, sees_below_grid=not self._rounds_as_format_20)
+                difference, distance = compare(sent, received)
                 difference = _fourier(difference, inverse=True).mul_(self._signs[exchange % SIGN_PATTERNS])
                 zeros = sent.codes & received.codes & (0x11 * (sent.has_zeros & received.has_zeros))  # two codes a byte
                 difference.masked_fill_(unpacked(zeros).view(torch.bool), 0)
@@ -273,12 +244,12 @@ class ModuloCodec(Codec):
                     self.chunks.add(weights, run, of_run, share)
                     self._note_correction(upcoming, run, of_run, share)
                 # Neither partner keeps a widened grid, which is far too coarse if both have moved alike
-                is_guess = (sent.scales > measured) | (received.is_widened & (not self._rounds_as_format_20))
+                is_guess = (sent.scales > measured) | received.is_widened
                 before = torch.where(is_guess, measured, torch.maximum(sent.scales, received.scales))
                 scales.append(grids.next_scales(before, distance))
             torch._foreach_copy_([self._scales[run] for run in runs], torch.stack(scales).amax(0).split(sizes))
             self._movement.end_interval(runs)
-        self._runaway.note(self._scales, sent.probes)
+        self._runaway.note(lambda: (distance_of(self._scales.amax()), sent.probes))
 
     def _upcoming_runs(self) -> list[slice]:
         """Return the share whose updates are being observed, if it may hold chunks that are corrected now."""
@@ -315,13 +286,8 @@ class ModuloCodec(Codec):
         if self._position is not None:
             return share_order.wrapped(self._position, self._count, 0, len(self.chunks))
         order = share_order.interleaved if self._is_interleaved else share_order.by_period
-        runs = []
-        offset = 0
-        for each in self._classes:
-            first = order(each.chunks, each.sent, self._topology.graph.period, exchange)
-            runs += share_order.wrapped(first, each.sent, offset, each.chunks)
-            offset += each.chunks
-        return runs
+        by_class = share_order.runs(self._classes, order, self._topology.graph.period, exchange)
+        return list(chain.from_iterable(by_class))
 
     def _share(self, exchange: int) -> Iterator[tuple[list[slice], slice]]:
         """Yield the chunks of an exchange in batches: the runs of each, and its rows in the message.
@@ -347,34 +313,26 @@ class ModuloCodec(Codec):
         return Message(probes.view(torch.float32), scales, codes, probes[:, :1] & 1)
 
     def state_dict(self) -> dict[str, Any]:
-        past = {"numel": self.numel} | copy_past(self._extrapolation.past, "cpu")
-        state: dict[str, Any] = {"scales": self._scales.to("cpu", copy=True), "extrapolation": past}
-        state |= {"urgencies": self.urgencies, "distances": self.distances()}
-        return state | self._movement.state_dict() | {"rounds_as_format_20": self._rounds_as_format_20}
+        state = super().state_dict() | self._movement.state_dict()
+        state["scales"] = self._scales.to("cpu", copy=True)
+        state["extrapolation"] = copy_past(self._extrapolation.past, "cpu")
+        state["distances"] = self.distances()
+        return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Of a state with another compression, only the plan and the distances are used."""
+        """Of a state with another layout, only the distances are used."""
         self._extrapolation.past = {}
-        if "scales" not in state:
-            return
-        urgencies = state.get("urgencies")
-        self.urgencies = urgencies if urgencies and len(urgencies) == len(self._sizes) else None
-        weight_classes = self._divide(self.urgencies)
-        if weight_classes != self._classes:
-            self._lay_out(weight_classes)
-
-        past = state.get("extrapolation", {})
-        if state["scales"].shape != self._scales.shape or past.get("numel", self.numel) != self.numel:
-            self.expect(self._distances_in(state))
+        if not self.wrote(state):
+            if "scales" in state:
+                self.expect(self._distances_in(state))
             return
         self._scales.copy_(state["scales"])
-        self._rounds_as_format_20 = state.get("rounds_as_format_20", True)
         if "movement" in state:
             self._movement.load_state_dict(state)
         else:
             self._movement.assume(growth=0, usual=USUAL_MOVEMENT * grids.measured_squares(self._scales))
         if self.observed_updates:
-            self._extrapolation.past = copy_past(past, self._scales.device)
+            self._extrapolation.past = copy_past(state["extrapolation"], self._scales.device)
 
     def _distances_in(self, state: dict[str, Any]) -> list[float]:
         """Return a state's distance of each tensor, or else that of its typical chunk for all."""
@@ -382,11 +340,6 @@ class ModuloCodec(Codec):
         if len(distances) == len(self._sizes):
             return distances
         return [float(grids.measured_squares(state["scales"]).median().sqrt())] * len(self._sizes)
-
-
-def _stride(interval: float) -> int:
-    """Return the stride with which each share is spread over all tensors. An even one might stay in one column."""
-    return min(MAX_STRIDE, round(interval) | 1)
 
 
 def _fourier(rows: Tensor, inverse: bool = False) -> Tensor:

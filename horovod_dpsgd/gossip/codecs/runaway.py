@@ -2,11 +2,11 @@
 
 import logging
 import math
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
 
-from horovod_dpsgd.gossip.codecs.grids import distance_of
 from horovod_dpsgd.pytorch.devices import Readback
 
 log = logging.getLogger(__name__)
@@ -26,7 +26,8 @@ class RunawayCheck:
         self._usual = 0.0
         self._readback: Readback | None = None
 
-    def note(self, scales: Tensor, probes: Tensor) -> None:
+    def note(self, measure: Callable[[], tuple[Tensor, Tensor]]) -> None:
+        """Count an exchange. `measure` returns the largest distance, and a sample of the weights."""
         self._exchanges += 1
         if self._exchanges % self._interval:
             return
@@ -43,4 +44,4 @@ class RunawayCheck:
                     "instead of at most %.2g. Lower the value of compression, or with SGD the learning rate",
                     distance, usual,
                 )  # fmt: skip
-        self._readback = Readback(torch.cat([distance_of(scales.amax(0, keepdim=True)), probes]))
+        self._readback = Readback(torch.cat([numbers.flatten() for numbers in measure()]))

@@ -8,6 +8,11 @@ all chunks, the chunks in a share, the topology's period, and the number of the 
 """
 
 import math
+from collections.abc import Callable, Iterator, Sequence
+
+from horovod_dpsgd.gossip.codecs.classes import WeightClass
+
+Order = Callable[[int, int, int, int], int]
 
 
 def by_period(chunks: int, share: int, period: int, exchange: int) -> int:
@@ -28,6 +33,14 @@ def interleaved(chunks: int, share: int, period: int, exchange: int) -> int:
     interval = min(allowed, key=lambda steps: abs(steps - shares))
     laps = pow(-interval, -1, period)
     return exchange * (share + laps * chunks) // period % chunks
+
+
+def runs(classes: Sequence[WeightClass], order: Order, period: int, exchange: int) -> Iterator[list[slice]]:
+    """Yield the one or two runs of chunks that an exchange sends of each class. The classes lie one after the other."""
+    offset = 0
+    for each in classes:
+        yield wrapped(order(each.chunks, each.sent, period, exchange), each.sent, offset, each.chunks)
+        offset += each.chunks
 
 
 def wrapped(first: int, count: int, offset: int, chunks: int) -> list[slice]:

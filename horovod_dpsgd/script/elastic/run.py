@@ -530,6 +530,7 @@ def _layout(algorithm: Decentralized) -> dict[str, Any]:
     options = {field.name: getattr(settings.mixing, field.name) for field in fields(settings.mixing)}
     options |= {"asynchronous": algorithm.asynchronous, "rescale_updates": bool(settings.rescale_updates)}
     options["slow_momentum"] = bool(settings.slow_momentum)
+    options["damp_gradients"] = bool(settings.damp_gradients)
     model = [(name, tuple(p.shape), p.dtype) for name, p in algorithm.named_weights().items()]
     draws = [Matching(64, seed=0).permutation(step) for step in range(4)]
     layout = {

@@ -17,7 +17,6 @@ from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import copy_state, map_state
 from horovod_dpsgd.algorithms.decentralized import Decentralized
-from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.algorithms.moving import Followers, fingerprint
 from horovod_dpsgd.formats import FORMAT
@@ -110,8 +109,6 @@ class Loaded(NamedTuple):
         saved_by, step: The name of the learner that saved this state, and its step; None in a plain optimizer's state.
         weights: The checksum of its weights.
         weights_may_differ: Whether training has begun.
-        even_shares: The state's entry of that name (see `DPSGD.keeps_even_shares`).
-        rescales_all_directions: The same for `Rescaler`.
     """
 
     name: str
@@ -121,8 +118,6 @@ class Loaded(NamedTuple):
     weights: int = 0
     weights_may_differ: bool = False
     progress: dict[str, Any] | None = None
-    even_shares: bool = False
-    rescales_all_directions: bool = False
 
 
 class StateSync:
@@ -223,8 +218,6 @@ class StateSync:
             loaded=True,
             saved_by=own_state.get("saved_by"),
             step=own_state.get("step"),
-            even_shares=own_state.get("even_shares", False),
-            rescales_all_directions=own_state.get("rescales_all_directions", False),
         )
         self.is_reached = False
 
@@ -279,10 +272,6 @@ class StateSync:
             broadcast_state(algorithm)
         if shares_state or not first.weights_may_differ:
             algorithm.go_on(algorithm.step if first.step is None else first.step)
-        if first.saved_by and isinstance(algorithm, Decentralized):
-            algorithm.rescaler.rescales_all_directions = first.rescales_all_directions
-        if first.saved_by and isinstance(algorithm, DPSGD):
-            algorithm.choose_shares(first.even_shares)
         if algorithm.replica.counterparts.size == 1 and all(peer.saved_by == first.name for peer in everyone):
             algorithm.load_own_state(self._own_state)  # the ranks of a single learner all have rank 0's state
         return has_kept

@@ -223,7 +223,6 @@ class Participant:
     def align_ranks(self) -> None:
         """Resume from loaded states that differ within a learner, with those of its first rank. Collective."""
         if isinstance(self.replica, Replicated) and isinstance(self.algorithm, Decentralized):
-            self.replica.may_load_unequal_weights = True
             self.sync_initial_state()
             self.replica.copy_from(0, self.algorithm.rescaler)
             broadcast_state(self.algorithm, among=self.replica.gradients.ranks)

@@ -90,6 +90,7 @@ def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int
         power_sgd_rank=recipe.power_sgd_rank,
         rescale_updates=recipe.rescale_updates,
         slow_momentum=recipe.slow_momentum,
+        damp_gradients=recipe.damp_gradients,
         fp16_gradients=recipe.compression == "fp16",
     )
 

@@ -126,6 +126,7 @@ class Recipe(BaseModel):
     betas: tuple[Fraction, Fraction] = (0.9, 0.999)
     rescale_updates: bool = False  # DPSGD, AD-PSGD: adam, adamw and lamb take steps as long as SSGD's; else no effect
     slow_momentum: bool = False  # with rescale_updates, for adam and adamw: less drift between learners in long runs
+    damp_gradients: bool = True  # with rescale_updates: damp each matrix's gradient along its sharpest directions
     clip_norm: float | None = Field(None, gt=0)  # maximum gradient norm; DPSGD clips each learner's own gradient
 
     # Batch size, length and learning rate schedule

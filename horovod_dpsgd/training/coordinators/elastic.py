@@ -76,6 +76,7 @@ class ElasticCoordinator(Coordinator):
             asynchronous=ALGORITHMS[recipe.algo].asynchronous,
             rescale_updates=recipe.rescale_updates,
             slow_momentum=recipe.slow_momentum,
+            damp_gradients=recipe.damp_gradients,
             ranks_per_learner=recipe.ranks_per_learner,
             local_checkpoints=recipe.local_checkpoints,
             **vars(make_settings(recipe, task.samples, learners.size, learners.node_of).mixing),

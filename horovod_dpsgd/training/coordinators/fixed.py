@@ -305,9 +305,6 @@ class FixedCoordinator(Coordinator):
     def _load_algorithm(self, saved: dict[str, Any], manifest: Manifest) -> None:
         """Load the result of `_algorithm_state`."""
         self.learners.without_timeout().all_or_none(partial(frozen_base.restore, saved, self.state.model), "resuming")
-        if manifest.members and isinstance(self.algorithm, Decentralized):
-            # The placement is known to fit, and layers such as Embedding(max_norm=...) leave a learner's ranks unequal
-            self.algorithm.replica.may_load_unequal_weights = True
         self.algorithm.load_state_dict(saved)
 
     def write_result(self, result: dict[str, Any]) -> None:

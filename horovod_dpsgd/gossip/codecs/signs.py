@@ -1,0 +1,276 @@
+"""The codec of `compression=N` for few partners: one bit for each weight, its side of an anchor that both hold.
+
+Four bits remove nearly all of a pair's difference, but one bit already removes two thirds of its variance. So the same
+bytes mix faster if they go to more weights. The weights are cut into chunks, which the exchanges take in turn. Small
+tensors come more often (see `classes`). For a chunk x with the anchor a:
+
+    y = x - a                     each partner sends the signs of y, and its size: the mean of |y|
+    l = (size + size') / 2        the same number for both
+    where the signs agree         both are on one side of a, which moves towards them by about l
+    where they differ             x and x' move towards each other by l sin^2(pi f / 2) / f. f: the fraction that differ
+
+The correction depends only on the two messages, so it keeps the mean whatever the anchors hold. If both partners have
+moved alike, few signs differ, and the correction is small. So a poor anchor only delays the averaging. Weights that are
+equal in both have equal signs: zeros, masks and frozen rows stay exact.
+
+A message has a checksum of each chunk's anchor. Where two differ, or a weight is not finite, the chunk is not averaged,
+and both partners set its anchor to zero. It finds the weights again within some twenty exchanges. So learners that have
+missed an exchange, have another partner or have loaded a state without anchors need no agreement. Nor does the host
+ever wait for a GPU.
+
+With an optimizer like Adam, y also holds the next updates (see `_predict_`).
+"""
+
+import math
+import zlib
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.linalg import vecdot, vector_norm
+
+from horovod_dpsgd.gossip.codecs import classes, share_order
+from horovod_dpsgd.gossip.codecs.chunks import Chunks
+from horovod_dpsgd.gossip.codecs.codec import Codec, Messages, message_bytes
+from horovod_dpsgd.gossip.codecs.movement import MASKED
+from horovod_dpsgd.gossip.codecs.runaway import RunawayCheck
+from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
+from horovod_dpsgd.topology import Doubling, Exponential, Topology
+
+LENGTH = 256  # weights in a chunk
+CHUNK_BYTES = LENGTH // 8 + 2  # the signs, and a header: the size in bfloat16, whose lowest bits are the checksum
+CHECK_BITS = 0b11111
+CHECK_MODULI = (31, 29, 27, 25)  # in turn, so that anchors whose checksums are equal by chance do not stay unnoticed
+MILDEST = 4 * LENGTH / CHUNK_BYTES  # the compression from which down a message holds all weights
+
+# Anchors are in float16, except those of tensors up to so many weights. A norm's weights are near 1 and hardly move
+SMALL = 2**14
+# The y up to which the sign is negative. The weights of dead filters differ by less, and must not be woken. It lies
+# between two numbers of float16, and is also the least size, so that such anchors can move
+THRESHOLD = 2.5 * 2**-24
+GAIN = 1.25  # of the correction with bounded updates, which makes up for its delay. SGD would oscillate
+MAX_AHEAD = 2  # updates that are predicted
+GATHER_BITS = 0x0102040810204080  # multiplies eight booleans, so that the highest byte has a bit for each
+TEMPORARIES = 3  # tensors of a batch's size
+
+
+def suits(topology: Topology) -> bool:
+    """Return whether each learner has a few partners that take turns, and so can keep an anchor for each."""
+    return topology.size == 2 or (topology.size > 2 and type(topology.graph) in (Doubling, Exponential))
+
+
+def count_anchors(topology: Topology) -> int:
+    """Return the number of anchors that a learner keeps for each weight, if the topology `suits`."""
+    return 1 if topology.size == 2 else topology.graph.period
+
+
+class _Batch(NamedTuple):
+    """Consecutive chunks of one class, with their rows in the message and a view of the pair's anchors."""
+
+    chunks: slice
+    rows: slice
+    anchors: Tensor
+
+
+class _Past(NamedTuple):
+    """The x - a of an exchange's chunks before the last update, as `codes` in int8 times each chunk's unit."""
+
+    exchange: int
+    codes: Tensor
+    units: Tensor
+
+
+class SignCodec(Codec):
+    """Sends at most 1/`ratio` of the weights' float32 size, but at least one chunk of each class.
+
+    It takes the arguments of `ModuloCodec`, and a topology that `suits`.
+    """
+
+    dtype = torch.uint8
+
+    def __init__(
+        self,
+        parameters: FlatParameters,
+        ratio: float,
+        topology: Topology,
+        groups: Sequence[int],
+        device: torch.device | None = None,
+        *,
+        has_bounded_updates: bool = False,
+        model_bytes: int = 0,
+        whole_sizes: Sequence[int] = (),
+    ) -> None:
+        self._device = device or parameters.device
+        sizes = [p.numel() for p in parameters.parameters]
+        tensors = classes.Tensors(sizes, list(whole_sizes or sizes), list(groups))
+        budget = message_bytes(sum(sizes), ratio) // CHUNK_BYTES
+        self._classes = classes.divide(tensors, LENGTH, budget, apart_up_to=SMALL)
+        scratch_bytes = (model_bytes or parameters.nbytes) // TEMPORARIES
+        self._chunks = Chunks(parameters, classes.parts_of(self._classes), LENGTH, self._device, scratch_bytes)
+        self._count = sum(each.sent for each in self._classes)  # chunks in a message
+        self.numel = math.ceil(self._count * CHUNK_BYTES / ALIGNMENT) * ALIGNMENT
+        self.observed_updates = int(has_bounded_updates)
+        self._period = topology.graph.period
+        partners = count_anchors(topology)
+        self.layout = zlib.crc32(repr(("signs", partners, sizes, self._classes)).encode())
+
+        self._anchors = []  # [partners, chunks, LENGTH] for each class
+        for each in self._classes:
+            is_small = tensors.whole_sizes[each.groups[0][0]] <= SMALL
+            dtype = torch.float32 if is_small else torch.float16
+            self._anchors.append(torch.zeros(partners, each.chunks, LENGTH, dtype=dtype, device=self._device))
+        self._have_anchors_moved = False
+        self._past: _Past | None = None
+        self._bytes = _unpacked_bytes().to(self._device)
+        self._gains = _gains(GAIN if has_bounded_updates else 1).to(self._device)
+        self._runaway = RunawayCheck(interval=max(8, math.ceil(len(self._chunks) / self._count)))
+
+    def start(self, weights: list[Tensor]) -> None:
+        """Take the weights as the anchors before the first exchange. Later on, partners' weights differ."""
+        self._past = None
+        if self._have_anchors_moved:
+            return
+        first = 0
+        for anchors in self._anchors:
+            for part in anchors.split(self._chunks.at_once, dim=1):
+                part.copy_(self._read(weights, slice(first, first + part.shape[1])))
+                first += part.shape[1]
+
+    def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
+        self._past = None  # frees its memory first
+        codes = torch.empty(self._count, LENGTH, dtype=torch.int8, device=self._device)
+        units = torch.empty(self._count, 1, dtype=torch.float32, device=self._device)
+        for chunks, rows, anchors in self._batches(exchange):
+            offsets = self._read(weights, chunks).sub_(anchors)
+            torch.div(offsets.abs().amax(1, keepdim=True), torch.iinfo(torch.int8).max, out=units[rows])
+            codes[rows] = offsets.div_(units[rows])
+        self._past = _Past(exchange, codes, units)
+
+    def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
+        signs, headers = self._parts(out)
+        lengths = torch.empty(self._count, dtype=torch.float32, device=self._device)
+        sums = torch.empty(self._count, dtype=torch.int64, device=self._device)
+        for batch in self._batches(exchange):
+            offsets = self._offsets(exchange, weights, batch)
+            vector_norm(offsets, 1, dim=1, out=lengths[batch.rows])
+            words = (offsets > THRESHOLD).view(torch.int64).mul_(GATHER_BITS)
+            signs[batch.rows] = words.view(torch.uint8)[:, 7::8]
+            torch.sum(batch.anchors.view(torch.int64), 1, out=sums[batch.rows])
+        checks = sums.remainder_(CHECK_MODULI[exchange // self._period % len(CHECK_MODULI)])
+        sizes = lengths.div_(LENGTH).clamp_(min=THRESHOLD).bfloat16()
+        torch.bitwise_or(sizes.view(torch.int16).bitwise_and_(~CHECK_BITS), checks.short(), out=headers)
+        return out
+
+    def _offsets(self, exchange: int, weights: list[Tensor], batch: _Batch) -> Tensor:
+        """Return y."""
+        values = self._read(weights, batch.chunks)
+        if self._past is None or self._past.exchange != exchange:
+            return values.sub_(batch.anchors)
+        is_nonzero = values.bool()  # a weight that both have just pruned must get equal signs
+        before = self._past.codes[batch.rows] * self._past.units[batch.rows]
+        return _predict_(values.sub_(batch.anchors), before, is_nonzero)
+
+    def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
+        if not others:
+            return
+        ((other, share),) = others
+        own_signs, own_headers = self._parts(own)
+        other_signs, other_headers = self._parts(other)
+        sizes = own_headers.view(torch.bfloat16).float().add_(other_headers.view(torch.bfloat16)).div_(2)
+        is_lost = ((own_headers ^ other_headers) & CHECK_BITS).bool() | ~sizes.isfinite()
+        sizes.masked_fill_(is_lost, 0)
+        lengths = torch.empty(self._count, 2, dtype=torch.float32, device=self._device)  # for weights and anchors
+        for chunks, rows, anchors in self._batches(exchange):
+            mine = self._unpacked(own_signs[rows])
+            theirs = self._unpacked(other_signs[rows])
+            towards_partner = (theirs - mine).float()
+            differing = vector_norm(towards_partner, 1, dim=1).int()
+            torch.mul(self._gains.index_select(0, differing), sizes[rows, None], out=lengths[rows])
+            self._chunks.add(weights, chunks, towards_partner.mul_(lengths[rows, :1]), 2 * share)
+            anchors.addcmul_(mine.add_(theirs).sub_(1), lengths[rows, 1:])
+            anchors.masked_fill_(is_lost[rows, None], 0)
+        self._have_anchors_moved = True
+        self._runaway.note(lambda: (lengths[:, 0].amax(), self._read(weights, slice(chunks.start, chunks.start + 1))))
+
+    def _batches(self, exchange: int) -> Iterator[_Batch]:
+        """Yield the chunks of an exchange, in the order of its message."""
+        by_class = share_order.runs(self._classes, share_order.interleaved, self._period, exchange)
+        row = 0
+        start = 0  # of the class
+        for runs, of_class in zip(by_class, self._anchors, strict=True):
+            anchors = of_class[exchange % len(of_class)]
+            for run in runs:
+                for first in range(run.start, run.stop, self._chunks.at_once):
+                    count = min(self._chunks.at_once, run.stop - first)
+                    chunks = slice(first, first + count)
+                    yield _Batch(chunks, slice(row, row + count), anchors.narrow(0, first - start, count))
+                    row += count
+            start += len(anchors)
+
+    def _read(self, weights: list[Tensor], chunks: slice) -> Tensor:
+        """Return a copy of the chunks in which masks, such as -1e9, are zeros. No anchor could follow them."""
+        return torch.threshold_(self._chunks.read(weights, chunks), MASKED, 0)
+
+    def _parts(self, message: Tensor) -> tuple[Tensor, Tensor]:
+        """Return views of a message: the signs [chunks, LENGTH / 8], and the headers [chunks]."""
+        end_of_signs = self._count * LENGTH // 8
+        signs = message[:end_of_signs].view(self._count, -1)
+        return signs, message[end_of_signs : self._count * CHUNK_BYTES].view(torch.int16)
+
+    def _unpacked(self, signs: Tensor) -> Tensor:
+        """Return 0 or 1 for each weight, [chunks, LENGTH] in int8."""
+        return self._bytes.index_select(0, signs.flatten().int()).view(torch.int8).view(-1, LENGTH)
+
+    def state_dict(self) -> dict[str, Any]:
+        """The tensors are in lists, since a mean of several states averages those in dictionaries."""
+        state = super().state_dict()
+        state["anchors"] = [anchors.to("cpu", copy=True) for anchors in self._anchors]
+        state["have_anchors_moved"] = self._have_anchors_moved
+        state["past"] = list(_copied(self._past, "cpu")) if self._past else []
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        if self.wrote(state):
+            for anchors, saved in zip(self._anchors, state["anchors"], strict=True):
+                anchors.copy_(saved)
+            self._have_anchors_moved = state["have_anchors_moved"]
+            self._past = _copied(_Past(*state["past"]), self._device) if state["past"] else None
+
+
+def _predict_(offsets: Tensor, before: Tensor, is_nonzero: Tensor) -> Tensor:
+    """Add up to MAX_AHEAD times the last update to each chunk of x - a, in place. before: x - a without that update.
+
+    Momentum goes on pushing partners apart, while the message travels and afterwards. But where the loss is sharply
+    curved, updates change their sign, and predicting them would feed that oscillation. So a chunk is predicted only as
+    far as its update continues the way that it has come from its anchor.
+    """
+    update = (offsets - before).mul_(is_nonzero)
+    along = vecdot(update, before).div_(vector_norm(update, dim=1).square_())
+    ahead = along.nan_to_num_(0).clamp_(0, 1)
+    return offsets.addcmul_(update, ahead[:, None], value=MAX_AHEAD)
+
+
+def _gains(of_weights: float) -> Tensor:
+    """Return how many sizes the weights and the anchor move, [LENGTH + 1, 2], by the number of signs that differ.
+
+    If both y are Gaussian, their correlation is cos(pi f), and the first is their expected distance from their mean.
+    Few differing signs mean that the pair has left its anchor behind, which then takes longer steps. Partners must
+    get the same numbers on any processor, so these are rounded far beyond the error of a sine.
+    """
+    gains = [[0.0, 1.7]]
+    for count in range(1, LENGTH + 1):
+        fraction = count / LENGTH
+        distance = round(math.sin(math.pi / 2 * fraction) ** 2 / fraction, 5)
+        gains.append([of_weights * distance, max(1, 1.7 - 4 * fraction)])
+    return torch.tensor(gains, dtype=torch.float32, device="cpu")
+
+
+def _unpacked_bytes() -> Tensor:
+    """Return a table with the eight bits of each byte, as the eight bytes of an int64."""
+    bits = [[byte >> place & 1 for place in range(8)] for byte in range(256)]
+    return torch.tensor(bits, dtype=torch.int8, device="cpu").view(torch.int64).flatten()
+
+
+def _copied(past: _Past, device: torch.device | str) -> _Past:
+    return _Past(past.exchange, past.codes.to(device, copy=True), past.units.to(device, copy=True))
