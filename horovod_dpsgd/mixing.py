@@ -20,7 +20,7 @@ class Mixing:
 
     Attributes:
         compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
-            their float32 size (see `gossip.codecs.modulo`). With the topology `hierarchical`, hosts exchange 1/N of
+            their float32 size (see `gossip.codec_class`). With the topology `hierarchical`, hosts exchange 1/N of
             the weights instead (see `gossip.transports.crossing`). With "auto" each pair sends what its link carries in
             a step.
         local_steps: Average only once in this many steps; nothing is sent in between.

@@ -229,8 +229,8 @@ class Doubling(Topology):
     For even n they form a Knödel graph, and if n is a power of two, each period of log2(n) steps averages exactly. For
     odd n one learner has no partner in each step.
 
-    With `compression=N`, each share of the weights meets every distance in turn, and partners average predicted weights
-    at any N (see `gossip.codecs.modulo`).
+    With `compression=N`, each share of the weights meets every distance in turn. In a fixed group, the few partners
+    can afford the better codec (see `gossip.codecs.signs`).
     """
 
     name = "doubling"

@@ -47,9 +47,10 @@ def fit(state: RunState, algorithm: DPSGD, step_seconds: float, is_warmed_up: bo
         write_whole(state.folder / CONFIG, recipe.text())
 
     chosen = "whole weights" if recipe.compression == "none" else f"compression={compression:g}"
+    message_bytes = nbytes / _actual(compression, recipe, algorithm)
     state.log.say(
         f"the link between hosts {_describe(link, step_seconds)}, so topology auto has chosen {recipe.topology} with "
-        f"{chosen}, whose messages take {link.seconds(nbytes / compression):.3g} s ({_pinning(recipe)} pins it)"
+        f"{chosen}, whose messages take {link.seconds(message_bytes):.3g} s ({_pinning(recipe)} pins it)"
     )
     if learners.size > 2 and compression >= RISKY_COMPRESSION:
         state.log.say(
@@ -76,7 +77,7 @@ def review(state: RunState, algorithm: DPSGD, step_seconds: float) -> bool:
     if not algorithm.mixes_after_update:  # else this step has sent nothing yet, and must not
         algorithm.exchange.settle()
     compression, link = _measurement(state, algorithm, _bytes_of_host(state, algorithm), step_seconds)
-    if FAR_LESS * compression > float(recipe.compression):
+    if FAR_LESS * _actual(compression, recipe, algorithm) > float(recipe.compression):
         return False
     state.log.say(
         f"warning: this run compresses {recipe.compression:g} times, which costs steps, but its link now "
@@ -113,6 +114,13 @@ def _mildest(recipe: Recipe) -> float:
     if recipe.compression == "none":
         return link_fit.WHOLE
     return auto_topology.COMPRESSION if recipe.topology == Hierarchical.name else link_fit.LADDER[0]
+
+
+def _actual(compression: float, recipe: Recipe, algorithm: DPSGD) -> float:
+    """Return by how much this run would really shrink its messages, if it asked for this compression."""
+    if recipe.compression == "none" or recipe.topology == Hierarchical.name:
+        return compression
+    return link_fit.actual_compression(compression, algorithm.exchange.codec)
 
 
 def _bytes_of_host(state: RunState, algorithm: DPSGD) -> int:

@@ -75,8 +75,8 @@ class Replicated(Replica):
     def own_part(self, parameters: FlatParameters, is_spread: bool = False) -> tuple[FlatParameters, list[Tensor]]:
         """Cut the weights into an equal row for each rank. The part consists of views of this rank's row.
 
-        A row is one stretch of the weights, or is spread over the whole model. In the second case the layers that need
-        most of a compressed message get the bytes of all ranks, although each rank's message has a fixed size.
+        A row is one stretch of the weights, or is spread over the whole model. In the second case the small tensors,
+        which are averaged more often, get the bytes of all ranks, although each rank's message has a fixed size.
         """
         self._parameters = parameters
         alignment = ALIGNMENT // parameters.dtype.itemsize  # in elements

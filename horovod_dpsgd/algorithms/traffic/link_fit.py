@@ -8,6 +8,8 @@ from itertools import pairwise
 from statistics import fmean
 
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.gossip.codecs import signs
+from horovod_dpsgd.gossip.codecs.codec import Codec
 from horovod_dpsgd.gossip.exchange import Exchange, ExchangeTimes
 from horovod_dpsgd.gossip.transports.link_trial import Link
 from horovod_dpsgd.job.learners import Learners
@@ -19,7 +21,8 @@ from horovod_dpsgd.topology import shares_of
 log = logging.getLogger(__name__)
 
 WHOLE = 1.0  # no compression
-LADDER = (7.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # at 7 a message holds all weights. Beyond 256, too many steps are lost
+# At 7 the message of any codec holds all weights. Beyond 256, too many steps are lost
+LADDER = (7.0, 16.0, 32.0, 64.0, 128.0, 256.0)
 LATENCY_SHARE = 1 / 4  # a message that adds less than this to the latency is not worth compressing further
 
 TIMED = 10  # exchanges in a row
@@ -42,6 +45,11 @@ def least_compression(link: Link, nbytes: int, seconds: float, mildest: float = 
     if mildest < LADDER[0] and transfer / mildest <= max(available, MIN_WAIT_SECONDS):
         return mildest
     return _round_up(transfer / available)
+
+
+def actual_compression(ratio: float, codec: Codec) -> float:
+    """Return the compression that `compression=ratio` gives. No message holds more than all weights."""
+    return max(ratio, signs.MILDEST if isinstance(codec, signs.SignCodec) else LADDER[0])
 
 
 def _left_for_bytes(seconds: float, latency: float) -> float:
@@ -112,7 +120,7 @@ class SlowLinkHint:
             transfer = period  # the other ranks' messages may arrive later, and this rank then waits for those ranks
         available = hidden if overlaps else period - wait
         of_copies = shares_of(exchange.topology) * 4 / exchange.codec.dtype.itemsize
-        present = max(ratio, LADDER[0]) if ratio else of_copies
+        present = actual_compression(ratio, exchange.codec) if ratio else of_copies
         round_trip = tcp.round_trip_seconds()
         latency = min(round_trip, transfer)
         whole_seconds = present * (transfer - latency)  # that the bytes of a model in float32 would take

@@ -53,6 +53,7 @@ GAIN = 1.25  # of the correction with bounded updates, which makes up for its de
 MAX_AHEAD = 2  # updates that are predicted
 GATHER_BITS = 0x0102040810204080  # multiplies eight booleans, so that the highest byte has a bit for each
 TEMPORARIES = 3  # tensors of a batch's size
+STATE_KEYS = frozenset({"layout", "anchors", "have_anchors_moved", "past"})
 
 
 def suits(topology: Topology) -> bool:
@@ -63,6 +64,13 @@ def suits(topology: Topology) -> bool:
 def count_anchors(topology: Topology) -> int:
     """Return the number of anchors that a learner keeps for each weight, if the topology `suits`."""
     return 1 if topology.size == 2 else topology.graph.period
+
+
+def without_anchors(state: dict[str, Any]) -> dict[str, Any]:
+    """Return a state without what this codec has saved in it, at any depth. It then starts anew from the weights."""
+    dropped = STATE_KEYS if state.keys() >= STATE_KEYS else ()
+    kept = {key: value for key, value in state.items() if key not in dropped}
+    return kept | {key: without_anchors(value) for key, value in kept.items() if type(value) is dict}
 
 
 class _Batch(NamedTuple):

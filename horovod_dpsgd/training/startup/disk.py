@@ -6,14 +6,14 @@ from pathlib import Path
 
 from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.startup.memory import count_moments
+from horovod_dpsgd.training.startup.memory import count_anchors, count_moments
 from horovod_dpsgd.training.startup.task_checks import warn_once
 from horovod_dpsgd.training.storage import best_model, frozen_base
 from horovod_dpsgd.training.storage.export import model_folder
 
 
 def check(state: RunState) -> None:
-    """Call it on one rank of each disk. It counts only weights and moments, and does not see quotas."""
+    """Call it on one rank of each disk. It counts only weights, moments and anchors, and does not see quotas."""
     recipe = state.recipe
     count = _most_checkpoints(state)
     if not count:
@@ -24,7 +24,9 @@ def check(state: RunState) -> None:
     model_bytes = sum(sizes.values()) - base_bytes
     trained_bytes = sum(sizes[name] for name, p in state.model.named_parameters() if p.requires_grad)
 
-    each = _stored_models(state) * (model_bytes + count_moments(recipe) * trained_bytes)
+    learners = len(members(recipe, state.learners.node_of))
+    copies = count_moments(recipe) + count_anchors(recipe, learners) / 2
+    each = _stored_models(state) * (model_bytes + copies * trained_bytes)
     best_models = 2 if recipe.eval_every else 1  # a better one is written beside the last
     final_means = int(not state.disks.is_shared)
     needed = count * each + (best_models + final_means) * model_bytes + recipe.save_frozen * base_bytes

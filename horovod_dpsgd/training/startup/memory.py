@@ -3,18 +3,20 @@
 The size of a user's own network is not known in advance.
 """
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from pathlib import Path
 
 import torch
 
+from horovod_dpsgd import topology
 from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.gossip.codecs import signs
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import cgroups, machine
 from horovod_dpsgd.system.processes import release_free_memory
-from horovod_dpsgd.topology import Doubling, Hierarchical
 from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.result import counted
@@ -23,7 +25,6 @@ from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.task import Task
 
 USABLE = 0.85  # of a GPU or a host. The rest is left for activations, gathered layers and CUDA itself
-LARGE_SHARES_UP_TO = 16  # the compression up to which a copy of a share takes half of the weights or more
 LORA = "--set model_options.lora_rank=8 --set model_options.base_dtype=bfloat16"
 
 
@@ -52,18 +53,34 @@ def _turn(folder: Path, lock: str) -> Iterator[None]:
         release_free_memory()
 
 
-def copies_of_weights(recipe: Recipe, ranks: int) -> int:
-    """Return how many copies of its trained weights a rank holds, beside the weights and their gradients."""
+def copies_of_weights(recipe: Recipe, ranks: int, ranks_per_learner: int = 1) -> int:
+    """Return how many copies of its trained weights a rank holds, beside the weights and their gradients.
+
+    Args:
+        ranks: How many hold the same weights, or the same shards.
+        ranks_per_learner: Among how many of those a learner's exchange is divided.
+    """
     moments = count_moments(recipe)
     if "topology" not in ALGORITHMS[recipe.algo].takes:
         return moments + 1 + (recipe.noise_std > 0)  # the buckets of the all-reduce; the weights without noise
-    # Two messages, and the scratch space of mixing and of a mean
-    has_whole_copies = isinstance(recipe.compression, str) or recipe.topology == Hierarchical.name
-    exchange = 3 if ranks > 1 and has_whole_copies else 1
-    if recipe.topology == Doubling.name and not has_whole_copies and float(recipe.compression) <= LARGE_SHARES_UP_TO:
-        exchange += 1  # the share that the codec extrapolates, which may be all weights
+    has_whole_copies = isinstance(recipe.compression, str) or recipe.topology == topology.Hierarchical.name
+    if ranks > 1 and has_whole_copies:
+        exchange = 3  # two messages, and the scratch space of mixing and of a mean
+    else:
+        halves = 1 + count_anchors(recipe, math.ceil(ranks / ranks_per_learner))  # one is the scratch space
+        exchange = math.ceil(halves / 2 / ranks_per_learner)
     options = recipe.slow_momentum + 2 * (recipe.outer_lr is not None) + 2 * moments * recipe.mix_moments
     return moments + exchange + options
+
+
+def count_anchors(recipe: Recipe, learners: int) -> int:
+    """Return how many copies of its trained weights in float16 a learner of a fixed group keeps for its codec."""
+    if recipe.algo != "dpsgd" or isinstance(recipe.compression, str):
+        return 0
+    if recipe.topology in (topology.AUTO, topology.Hierarchical.name):
+        return 0
+    graph = topology.create(recipe.topology, learners)
+    return signs.count_anchors(graph) if signs.suits(graph) else 0
 
 
 def count_moments(recipe: Recipe) -> int:

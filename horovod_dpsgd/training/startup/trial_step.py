@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from horovod_dpsgd.pytorch.batches import Batch, collected, count_samples, to_device
 from horovod_dpsgd.training.config import topology_choice
-from horovod_dpsgd.training.config.from_recipe import autocast
+from horovod_dpsgd.training.config.from_recipe import autocast, members
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.evaluation import scored_batches
 from horovod_dpsgd.training.micro_batches import MicroBatches
@@ -77,7 +77,8 @@ def _move_to_gpu(model: nn.Module, recipe: Recipe, ranks: int, node_of: Sequence
         shards = memory.count_shards(settled, node_of)
         return shard_stand_in.convert(model, shards, memory.copies_of_weights(settled, ranks // shards))
     model.to("cuda")
-    copies = memory.copies_of_weights(settled, ranks)
+    ranks_per_learner = len(members(settled, node_of)[0]) if node_of else 1
+    copies = memory.copies_of_weights(settled, ranks, ranks_per_learner)
     return [p.new_empty(copies * p.numel()) for p in model.parameters() if p.requires_grad]
 
 

@@ -26,6 +26,7 @@ import numpy as np
 import torch
 
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.gossip.codecs.signs import without_anchors
 from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system import retention, witness
@@ -243,7 +244,8 @@ def load_mean(manifest: Manifest, learners: Learners, on_each_host: bool = False
     """Return the mean of all states in a checkpoint, for any number of learners. Collective.
 
     Weights and optimizer state are averaged. Entries that are not floating-point tensors (counters, names) are learner
-    0's. The random state is left out. Raises DataError, on all learners, if `read` does on one.
+    0's. The random state and the anchors of pairs are left out. Raises DataError, on all learners, if `read` does on
+    one.
 
     Args:
         on_each_host: Whether each host reads all files, so that nothing is sent between hosts. Otherwise the job's
@@ -258,7 +260,8 @@ def load_mean(manifest: Manifest, learners: Learners, on_each_host: bool = False
         group = readers.on_node()
         parts = min(Counter(learners.node_of).values())  # equally many on all hosts, so that they round alike
         ranks = range(group.rank, manifest.learners, parts) if group.rank < parts else []
-    states = ({key: part for key, part in read(manifest, rank).items() if key != "random"} for rank in ranks)
+    saved = (without_anchors(read(manifest, rank)) for rank in ranks)
+    states = ({key: part for key, part in state.items() if key != "random"} for state in saved)
     means, counts = readers.all_or_none(partial(state_means.of_states, states), "reading a checkpoint")
     return state_means.nested(state_means.over_ranks(means, counts, group))
 
