@@ -33,7 +33,6 @@ from torch.linalg import vecdot, vector_norm
 from horovod_dpsgd.gossip.codecs import classes, share_order
 from horovod_dpsgd.gossip.codecs.chunks import Chunks
 from horovod_dpsgd.gossip.codecs.codec import Codec, Messages, message_bytes
-from horovod_dpsgd.gossip.codecs.movement import MASKED
 from horovod_dpsgd.gossip.codecs.runaway import RunawayCheck
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.topology import Doubling, Exponential, Topology
@@ -49,10 +48,11 @@ SMALL = 2**14
 # The y up to which the sign is negative. The weights of dead filters differ by less, and must not be woken. It lies
 # between two numbers of float16, and is also the least size, so that such anchors can move
 THRESHOLD = 2.5 * 2**-24
+MASKED = -5e3  # and below: attention masks, which start at -1e4. An anchor could neither hold nor follow them
 GAIN = 1.25  # of the correction with bounded updates, which makes up for its delay. SGD would oscillate
 MAX_AHEAD = 2  # updates that are predicted
 GATHER_BITS = 0x0102040810204080  # multiplies eight booleans, so that the highest byte has a bit for each
-TEMPORARIES = 3  # tensors of a batch's size
+TEMPORARIES = 4  # tensors of a batch's size
 STATE_KEYS = frozenset({"layout", "anchors", "have_anchors_moved", "past"})
 
 
@@ -152,7 +152,7 @@ class SignCodec(Codec):
         for chunks, rows, anchors in self._batches(exchange):
             offsets = self._read(weights, chunks).sub_(anchors)
             torch.div(offsets.abs().amax(1, keepdim=True), torch.iinfo(torch.int8).max, out=units[rows])
-            codes[rows] = offsets.div_(units[rows])
+            codes[rows] = offsets.div_(units[rows]).round_()
         self._past = _Past(exchange, codes, units)
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
@@ -176,8 +176,11 @@ class SignCodec(Codec):
         if self._past is None or self._past.exchange != exchange:
             return values.sub_(batch.anchors)
         is_nonzero = values.bool()  # a weight that both have just pruned must get equal signs
-        before = self._past.codes[batch.rows] * self._past.units[batch.rows]
-        return _predict_(values.sub_(batch.anchors), before, is_nonzero)
+        units = self._past.units[batch.rows]
+        before = self._past.codes[batch.rows] * units
+        update = values.sub_(batch.anchors) - before
+        has_moved = update.abs() > units  # so must a frozen one, whose update here is only the rounding of `before`
+        return _predict_(values, before, update.mul_(has_moved.logical_and_(is_nonzero)))
 
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
         if not others:
@@ -217,7 +220,7 @@ class SignCodec(Codec):
             start += len(anchors)
 
     def _read(self, weights: list[Tensor], chunks: slice) -> Tensor:
-        """Return a copy of the chunks in which masks, such as -1e9, are zeros. No anchor could follow them."""
+        """Return a copy of the chunks in which masks are zeros."""
         return torch.threshold_(self._chunks.read(weights, chunks), MASKED, 0)
 
     def _parts(self, message: Tensor) -> tuple[Tensor, Tensor]:
@@ -246,14 +249,13 @@ class SignCodec(Codec):
             self._past = _copied(_Past(*state["past"]), self._device) if state["past"] else None
 
 
-def _predict_(offsets: Tensor, before: Tensor, is_nonzero: Tensor) -> Tensor:
+def _predict_(offsets: Tensor, before: Tensor, update: Tensor) -> Tensor:
     """Add up to MAX_AHEAD times the last update to each chunk of x - a, in place. before: x - a without that update.
 
     Momentum goes on pushing partners apart, while the message travels and afterwards. But where the loss is sharply
     curved, updates change their sign, and predicting them would feed that oscillation. So a chunk is predicted only as
     far as its update continues the way that it has come from its anchor.
     """
-    update = (offsets - before).mul_(is_nonzero)
     along = vecdot(update, before).div_(vector_norm(update, dim=1).square_())
     ahead = along.nan_to_num_(0).clamp_(0, 1)
     return offsets.addcmul_(update, ahead[:, None], value=MAX_AHEAD)
