@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.linalg import vecdot, vector_norm
+from torch.linalg import vector_norm
 
 from horovod_dpsgd.gossip.codecs import classes, share_order
 from horovod_dpsgd.gossip.codecs.chunks import Chunks
@@ -52,7 +52,7 @@ MASKED = -5e3  # and below: attention masks, which start at -1e4. An anchor coul
 GAIN = 1.25  # of the correction with bounded updates, which makes up for its delay. SGD would oscillate
 MAX_AHEAD = 2  # updates that are predicted
 GATHER_BITS = 0x0102040810204080  # multiplies eight booleans, so that the highest byte has a bit for each
-TEMPORARIES = 4  # tensors of a batch's size
+TEMPORARIES = 5  # tensors of a batch's size
 STATE_KEYS = frozenset({"layout", "anchors", "have_anchors_moved", "past"})
 
 
@@ -160,10 +160,7 @@ class SignCodec(Codec):
         lengths = torch.empty(self._count, dtype=torch.float32, device=self._device)
         sums = torch.empty(self._count, dtype=torch.int64, device=self._device)
         for batch in self._batches(exchange):
-            offsets = self._offsets(exchange, weights, batch)
-            vector_norm(offsets, 1, dim=1, out=lengths[batch.rows])
-            words = (offsets > THRESHOLD).view(torch.int64).mul_(GATHER_BITS)
-            signs[batch.rows] = words.view(torch.uint8)[:, 7::8]
+            _summarize(self._offsets(exchange, weights, batch), signs[batch.rows], lengths[batch.rows])
             torch.sum(batch.anchors.view(torch.int64), 1, out=sums[batch.rows])
         checks = sums.remainder_(CHECK_MODULI[exchange // self._period % len(CHECK_MODULI)])
         sizes = lengths.div_(LENGTH).clamp_(min=THRESHOLD).bfloat16()
@@ -175,12 +172,13 @@ class SignCodec(Codec):
         values = self._read(weights, batch.chunks)
         if self._past is None or self._past.exchange != exchange:
             return values.sub_(batch.anchors)
-        is_nonzero = values.bool()  # a weight that both have just pruned must get equal signs
+        is_predicted = values.bool()  # a weight that both have just pruned must get equal signs
         units = self._past.units[batch.rows]
         before = self._past.codes[batch.rows] * units
         update = values.sub_(batch.anchors) - before
-        has_moved = update.abs() > units  # so must a frozen one, whose update here is only the rounding of `before`
-        return _predict_(values, before, update.mul_(has_moved.logical_and_(is_nonzero)))
+        # So must a frozen one, whose update here is only the rounding of `before`
+        is_predicted &= (update > units).logical_or_(update < -units)
+        return _predict_(values, before, update.mul_(is_predicted))
 
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
         if not others:
@@ -249,14 +247,21 @@ class SignCodec(Codec):
             self._past = _copied(_Past(*state["past"]), self._device) if state["past"] else None
 
 
+def _summarize(offsets: Tensor, signs: Tensor, lengths: Tensor) -> None:
+    """Write each chunk's packed signs, and the sum of its |y|."""
+    vector_norm(offsets, 1, dim=1, out=lengths)
+    words = (offsets > THRESHOLD).view(torch.int64).mul_(GATHER_BITS)
+    signs.copy_(words.view(torch.uint8)[:, 7::8])
+
+
 def _predict_(offsets: Tensor, before: Tensor, update: Tensor) -> Tensor:
-    """Add up to MAX_AHEAD times the last update to each chunk of x - a, in place. before: x - a without that update.
+    """Add up to MAX_AHEAD times the last update to each chunk of x - a, in place. before: x - a without it, which is lost.
 
     Momentum goes on pushing partners apart, while the message travels and afterwards. But where the loss is sharply
     curved, updates change their sign, and predicting them would feed that oscillation. So a chunk is predicted only as
     far as its update continues the way that it has come from its anchor.
     """
-    along = vecdot(update, before).div_(vector_norm(update, dim=1).square_())
+    along = before.mul_(update).sum(1).div_(vector_norm(update, dim=1).square_())
     ahead = along.nan_to_num_(0).clamp_(0, 1)
     return offsets.addcmul_(update, ahead[:, None], value=MAX_AHEAD)
 
