@@ -332,7 +332,7 @@ class ModuloCodec(Codec):
         else:
             self._movement.assume(growth=0, usual=USUAL_MOVEMENT * grids.measured_squares(self._scales))
         if self.observed_updates:
-            self._extrapolation.past = copy_past(state["extrapolation"], self._scales.device)
+            self._extrapolation.past = copy_past(state.get("extrapolation", {}), self._scales.device)
 
     def _distances_in(self, state: dict[str, Any]) -> list[float]:
         """Return a state's distance of each tensor, or else that of its typical chunk for all."""

@@ -11,7 +11,8 @@ tensors come more often (see `classes`). For a chunk x with the anchor a:
 
 The correction depends only on the two messages, so it keeps the mean whatever the anchors hold. If both partners have
 moved alike, few signs differ, and the correction is small. So a poor anchor only delays the averaging. Weights that are
-equal in both have equal signs: zeros, masks and frozen rows stay exact.
+equal in both have equal signs: zeros, masks and frozen rows stay exact. Zeros and masks do not count in the size or in
+f, so the rest of a pruned chunk is averaged at full speed. Other frozen weights do count, and slow that down.
 
 A message has a checksum of each chunk's anchor. Where two differ, or a weight is not finite, the chunk is not averaged,
 and both partners set its anchor to zero. It finds the weights again within some twenty exchanges. So learners that have
@@ -38,7 +39,8 @@ from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
 from horovod_dpsgd.topology import Doubling, Exponential, Topology
 
 LENGTH = 256  # weights in a chunk
-CHUNK_BYTES = LENGTH // 8 + 2  # the signs, and a header: the size in bfloat16, whose lowest bits are the checksum
+# The signs, a header, and the number of zeros. A header is the size in bfloat16, with the checksum at its end
+CHUNK_BYTES = LENGTH // 8 + 2 + 1
 CHECK_BITS = 0b11111
 CHECK_MODULI = (31, 29, 27, 25)  # in turn, so that anchors whose checksums are equal by chance do not stay unnoticed
 MILDEST = 4 * LENGTH / CHUNK_BYTES  # the compression from which down a message holds all weights
@@ -79,6 +81,14 @@ class _Batch(NamedTuple):
     chunks: slice
     rows: slice
     anchors: Tensor
+
+
+class _Message(NamedTuple):
+    """Views of a message: the packed signs [chunks, LENGTH / 8], and each chunk's header and number of zeros."""
+
+    signs: Tensor
+    headers: Tensor
+    zeros: Tensor
 
 
 class _Past(NamedTuple):
@@ -156,46 +166,53 @@ class SignCodec(Codec):
         self._past = _Past(exchange, codes, units)
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
-        signs, headers = self._parts(out)
+        message = self._parts(out)
         lengths = torch.empty(self._count, dtype=torch.float32, device=self._device)
-        sums = torch.empty(self._count, dtype=torch.int64, device=self._device)
+        sums, tallies = torch.empty(2, self._count, dtype=torch.int64, device=self._device)
         for batch in self._batches(exchange):
-            _summarize(self._offsets(exchange, weights, batch), signs[batch.rows], lengths[batch.rows])
-            torch.sum(batch.anchors.view(torch.int64), 1, out=sums[batch.rows])
+            rows = batch.rows
+            _summarize(*self._offsets(exchange, weights, batch), message.signs[rows], lengths[rows], tallies[rows])
+            torch.sum(batch.anchors.view(torch.int64), 1, out=sums[rows])
         checks = sums.remainder_(CHECK_MODULI[exchange // self._period % len(CHECK_MODULI)])
-        sizes = lengths.div_(LENGTH).clamp_(min=THRESHOLD).bfloat16()
-        torch.bitwise_or(sizes.view(torch.int16).bitwise_and_(~CHECK_BITS), checks.short(), out=headers)
+        nonzero = tallies.view(torch.uint8).view(-1, 8).sum(1).clamp_(min=1)
+        sizes = lengths.div_(nonzero).clamp_(min=THRESHOLD).bfloat16()
+        torch.bitwise_or(sizes.view(torch.int16).bitwise_and_(~CHECK_BITS), checks.short(), out=message.headers)
+        message.zeros.copy_(LENGTH - nonzero)
         return out
 
-    def _offsets(self, exchange: int, weights: list[Tensor], batch: _Batch) -> Tensor:
-        """Return y."""
-        values = self._read(weights, batch.chunks)
-        if self._past is None or self._past.exchange != exchange:
-            return values.sub_(batch.anchors)
-        is_predicted = values.bool()  # a weight that both have just pruned must get equal signs
-        units = self._past.units[batch.rows]
-        before = self._past.codes[batch.rows] * units
-        update = values.sub_(batch.anchors) - before
-        # So must a frozen one, whose update here is only the rounding of `before`
-        is_predicted &= (update > units).logical_or_(update < -units)
-        return _predict_(values, before, update.mul_(is_predicted))
+    def _offsets(self, exchange: int, weights: list[Tensor], batch: _Batch) -> tuple[Tensor, Tensor]:
+        """Return y, and whether each weight is nonzero."""
+        offsets = self._read(weights, batch.chunks)
+        is_nonzero = _is_beyond(offsets, THRESHOLD)
+        offsets.sub_(batch.anchors)
+        if self._past and self._past.exchange == exchange:
+            units = self._past.units[batch.rows]
+            before = self._past.codes[batch.rows] * units
+            update = offsets - before
+            # A weight that both have just pruned must get equal signs. So must a frozen one, whose update here is only
+            # the rounding of `before`
+            update.mul_(_is_beyond(update, units).logical_and_(is_nonzero))
+            _predict_(offsets, before, update)
+        return offsets, is_nonzero
 
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
         if not others:
             return
         ((other, share),) = others
-        own_signs, own_headers = self._parts(own)
-        other_signs, other_headers = self._parts(other)
-        sizes = own_headers.view(torch.bfloat16).float().add_(other_headers.view(torch.bfloat16)).div_(2)
-        is_lost = ((own_headers ^ other_headers) & CHECK_BITS).bool() | ~sizes.isfinite()
+        sent = self._parts(own)
+        received = self._parts(other)
+        sizes = sent.headers.view(torch.bfloat16).float().add_(received.headers.view(torch.bfloat16)).div_(2)
+        nonzero = LENGTH - torch.minimum(sent.zeros, received.zeros).int()
+        is_lost = ((sent.headers ^ received.headers) & CHECK_BITS).bool() | ~sizes.isfinite()
         sizes.masked_fill_(is_lost, 0)
         lengths = torch.empty(self._count, 2, dtype=torch.float32, device=self._device)  # for weights and anchors
         for chunks, rows, anchors in self._batches(exchange):
-            mine = self._unpacked(own_signs[rows])
-            theirs = self._unpacked(other_signs[rows])
+            mine = self._unpacked(sent.signs[rows])
+            theirs = self._unpacked(received.signs[rows])
             towards_partner = (theirs - mine).float()
             differing = vector_norm(towards_partner, 1, dim=1).int()
-            torch.mul(self._gains.index_select(0, differing), sizes[rows, None], out=lengths[rows])
+            places = differing.mul_(LENGTH).floor_divide_(nonzero[rows]).clamp_(max=LENGTH)
+            torch.mul(self._gains.index_select(0, places), sizes[rows, None], out=lengths[rows])
             self._chunks.add(weights, chunks, towards_partner.mul_(lengths[rows, :1]), 2 * share)
             anchors.addcmul_(mine.add_(theirs).sub_(1), lengths[rows, 1:])
             anchors.masked_fill_(is_lost[rows, None], 0)
@@ -221,11 +238,10 @@ class SignCodec(Codec):
         """Return a copy of the chunks in which masks are zeros."""
         return torch.threshold_(self._chunks.read(weights, chunks), MASKED, 0)
 
-    def _parts(self, message: Tensor) -> tuple[Tensor, Tensor]:
-        """Return views of a message: the signs [chunks, LENGTH / 8], and the headers [chunks]."""
-        end_of_signs = self._count * LENGTH // 8
-        signs = message[:end_of_signs].view(self._count, -1)
-        return signs, message[end_of_signs : self._count * CHUNK_BYTES].view(torch.int16)
+    def _parts(self, message: Tensor) -> _Message:
+        sizes = [self._count * LENGTH // 8, 2 * self._count, self._count]
+        signs, headers, zeros = message[: sum(sizes)].split(sizes)
+        return _Message(signs.view(self._count, -1), headers.view(torch.int16), zeros)
 
     def _unpacked(self, signs: Tensor) -> Tensor:
         """Return 0 or 1 for each weight, [chunks, LENGTH] in int8."""
@@ -247,27 +263,36 @@ class SignCodec(Codec):
             self._past = _copied(_Past(*state["past"]), self._device) if state["past"] else None
 
 
-def _summarize(offsets: Tensor, signs: Tensor, lengths: Tensor) -> None:
-    """Write each chunk's packed signs, and the sum of its |y|."""
-    vector_norm(offsets, 1, dim=1, out=lengths)
+def _is_beyond(values: Tensor, limit: Tensor | float) -> Tensor:
+    """Return |values| > limit, without a temporary tensor of floats."""
+    return (values > limit).logical_or_(values < -limit)
+
+
+def _summarize(offsets: Tensor, is_nonzero: Tensor, signs: Tensor, lengths: Tensor, tallies: Tensor) -> None:
+    """Write each chunk's packed signs, the sum of its nonzero weights' |y|, and their count as eight terms."""
     words = (offsets > THRESHOLD).view(torch.int64).mul_(GATHER_BITS)
     signs.copy_(words.view(torch.uint8)[:, 7::8])
+    vector_norm(offsets.mul_(is_nonzero), 1, dim=1, out=lengths)
+    torch.sum(is_nonzero.view(torch.int64), 1, out=tallies)
 
 
-def _predict_(offsets: Tensor, before: Tensor, update: Tensor) -> Tensor:
-    """Add up to MAX_AHEAD times the last update to each chunk of x - a, in place. before: x - a without it, which is lost.
+def _predict_(offsets: Tensor, before: Tensor, update: Tensor) -> None:
+    """Add up to MAX_AHEAD times the last update to each chunk of x - a, in place.
 
     Momentum goes on pushing partners apart, while the message travels and afterwards. But where the loss is sharply
     curved, updates change their sign, and predicting them would feed that oscillation. So a chunk is predicted only as
     far as its update continues the way that it has come from its anchor.
+
+    Args:
+        before: x - a without that update. It is overwritten.
     """
     along = before.mul_(update).sum(1).div_(vector_norm(update, dim=1).square_())
     ahead = along.nan_to_num_(0).clamp_(0, 1)
-    return offsets.addcmul_(update, ahead[:, None], value=MAX_AHEAD)
+    offsets.addcmul_(update, ahead[:, None], value=MAX_AHEAD)
 
 
 def _gains(of_weights: float) -> Tensor:
-    """Return how many sizes the weights and the anchor move, [LENGTH + 1, 2], by the number of signs that differ.
+    """Return how many sizes the weights and the anchor move, [LENGTH + 1, 2], in the row f x LENGTH.
 
     If both y are Gaussian, their correlation is cos(pi f), and the first is their expected distance from their mean.
     Few differing signs mean that the pair has left its anchor behind, which then takes longer steps. Partners must
