@@ -19,6 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from horovod_dpsgd import upgrade
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
+from horovod_dpsgd.algorithms.rescaling.damping import Damping
 from horovod_dpsgd.algorithms.rescaling.optimizers import OptimizerTraits, Rule
 from horovod_dpsgd.algorithms.rescaling.signal import SignalEstimator
 from horovod_dpsgd.lamb import LAMB
@@ -27,6 +28,12 @@ from horovod_dpsgd.topology import Matching
 N = 16
 NOISES = (0.0, 1.0, 3.0, 1000.0)  # for each tensor, the standard deviation of the noise on a signal of size 1
 ROUNDING = N ** (1 / 24)  # half a level
+
+
+@pytest.fixture(autouse=True)
+def without_damping(monkeypatch):
+    """The signals here have rank 1, so the damping would remove them. It has test_damping.py."""
+    monkeypatch.setattr(Damping, "apply", mock.Mock())
 
 
 def exact_factor(noise, n=N):
@@ -245,7 +252,6 @@ def test_each_tensor_steps_at_its_own_rate_with_unchanged_weight_decay(name):
     model, reference = weights(), weights()
     optimizer, each = make(model.parameters()), [make([p]) for p in reference]
     rescaler = Rescaler(optimizer, model, lambda: N)
-    rescaler.rescales_all_directions = True  # test_sharp_directions.py has the rest of the step
     lr, decay = (optimizer.param_groups[0][key] for key in ("lr", "weight_decay"))
     for step in range(16):
         train(model, optimizer, [step], rescaler)
@@ -488,10 +494,9 @@ def test_resuming_is_exact(kind, stop):
 
 def test_a_state_without_momentum_and_sketch_goes_on_with_the_same_factors():
     whole, model = weights(), weights()
-    with mock.patch.object(Rescaler, "rescales_all_directions", True):
-        train(whole, optim.AdamW(whole.parameters()), range(30))
-        optimizer = optim.AdamW(model.parameters())
-        saved = train(model, optimizer, range(12)).state_dict()["rescaling"]
+    train(whole, optim.AdamW(whole.parameters()), range(30))
+    optimizer = optim.AdamW(model.parameters())
+    saved = train(model, optimizer, range(12)).state_dict()["rescaling"]
     signal = {key: saved["signal"][key] for key in ("last", "present")}
     signal |= {"pending": [rows[:2].sum(1) for rows in saved["signal"]["pending"]], "sums": saved["signal"]["sums"][:7]}
     resumed = Rescaler(optimizer, model, lambda: N)

@@ -1,90 +1,20 @@
-"""`compression=N` in one process: messages fit the budget, corrections keep the mean, and learners come together."""
+"""The modulo codec in one process: messages fit the budget, corrections keep the mean, and learners come together."""
 
 import copy
 import itertools
 import math
-from unittest import mock
+from functools import partial
 
 import pytest
 import torch
 from conftest import slow
+from support.coded_learners import SHAPES, AdamQuadratics, Job, Quadratics
 from torch import nn
 
 from horovod_dpsgd import topology
 from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters
-
-SHAPES = (90, 100), (7,), (4, 8, 5, 5), (3000,)
-
-
-class Job:
-    """Learners that start from the same random weights, and only exchange."""
-
-    def __init__(
-        self, size=4, ratio=32, name="matching", groups=(0,) * 4, dtype=torch.float32, shapes=SHAPES, extrapolates=True
-    ):
-        torch.manual_seed(0)
-        model = nn.ParameterList(torch.randn(shape).to(dtype) for shape in shapes)
-        self.graph, self.exchanges = topology.create(name, size), 0
-        models = [copy.deepcopy(model) for _ in range(size)]
-        self.codecs = [
-            ModuloCodec(FlatParameters(model), ratio, self.graph, groups, has_bounded_updates=extrapolates)
-            for model in models
-        ]
-        self.weights = [[p.requires_grad_(False) for p in model] for model in models]
-
-    def start(self):
-        for codec, own in zip(self.codecs, self.weights, strict=True):
-            codec.start(own)
-
-    @mock.patch("horovod_dpsgd.gossip.codecs.classes.CHUNKS_PER_CLASS", 3)  # these models are tiny
-    def plan(self, urgencies):
-        for codec, own in zip(self.codecs, self.weights, strict=True):
-            codec.plan(urgencies, own)
-
-    def useful_part(self):
-        """Exchanges once. Returns what that removes of two learners' squared distance, over the share that it sends."""
-        before = self.distance()
-        self.exchange(1)
-        return (1 - (self.distance() / before) ** 2) / self.codecs[0].fraction
-
-    def disturb(self, *sizes):
-        """Adds noise of these sizes to the parameters; the last size also stands for those that follow."""
-        for weights in self.weights:
-            for index, p in enumerate(weights):
-                p.add_(torch.randn(p.shape), alpha=sizes[min(index, len(sizes) - 1)])
-
-    def exchange(self, times):
-        for step in range(self.exchanges, self.exchanges + times):
-            learners = list(zip(self.codecs, self.weights, strict=True))
-            sent = [codec.encode(step, own, torch.zeros(codec.numel, dtype=codec.dtype)) for codec, own in learners]
-            for rank, (codec, own) in enumerate(learners):
-                others = [(sent[k], share) for k, share in self.graph.row(step, rank).items() if k != rank]
-                if others:
-                    codec.correct(step, own, sent[rank], others)
-                for later in range(codec.observed_updates):
-                    codec.observe(step + 1 + later, later + 1, own)
-        self.exchanges += times
-
-    def train(self, steps, momentum):
-        """Takes steps of noise with this momentum. Returns the mean squared distance of the second half."""
-        velocities, distances = [[torch.zeros(p.shape) for p in own] for own in self.weights], []
-        for _ in range(steps):
-            self.exchange(1)
-            for own, velocity in zip(self.weights, velocities, strict=True):
-                for p, v in zip(own, velocity, strict=True):
-                    p.add_(v.mul_(momentum).add_(torch.randn(p.shape), alpha=1e-3))
-            distances.append(self.distance() ** 2)
-        return sum(distances[steps // 2 :]) / (steps - steps // 2)
-
-    def table(self, index=None):
-        """Returns all weights, or those of one parameter, with a row for each learner."""
-        chosen = slice(None) if index is None else slice(index, index + 1)
-        return torch.stack([torch.cat([p.flatten() for p in own[chosen]]) for own in self.weights]).double()
-
-    def distance(self, index=None):
-        return float(self.table(index).var(0).mean().sqrt())
 
 
 @pytest.mark.parametrize("ratio", [2, 8.5, 64, 300])
@@ -163,7 +93,7 @@ def test_a_jump_of_all_learners_costs_each_chunk_only_one_exchange():
     assert job.useful_part() > 0.7
 
 
-@pytest.mark.parametrize("dropped", [(), ("movement", "urgencies", "distances")], ids=["format 21", "format 20"])
+@pytest.mark.parametrize("dropped", [(), ("layout", "movement", "distances")], ids=["today", "format 20"])
 def test_a_state_of_another_compression_gives_grids_that_fit_at_once(dropped):
     job, other = (Job(size=2, ratio=ratio, extrapolates=False) for ratio in (32, 8))
     job.start()
@@ -175,35 +105,17 @@ def test_a_state_of_another_compression_gives_grids_that_fit_at_once(dropped):
     assert other.useful_part() > 0.6
 
 
-EQUAL_SHAPES = [(60, 100)] * 8
-URGENCIES = [100, 4, 2, 1, 1, 1, 1, 0]
-
-
-@pytest.mark.parametrize(("name", "size"), [("matching", 2), ("doubling", 4), slow("exponential", 4), slow("ring", 5)])
+@pytest.mark.parametrize(("name", "size"), [("matching", 3), slow("doubling", 4), slow("ring", 5)])
 @pytest.mark.costly
-def test_a_plan_keeps_urgent_tensors_closer_and_all_come_together_at_their_mean(name, size):
-    even, planned = (Job(size, 24, name, groups=[0, 1] * 4, shapes=EQUAL_SHAPES) for _ in range(2))
-    planned.plan(URGENCIES)
-    for job in (even, planned):
-        job.train(16, 0.9)
-    assert planned.codecs[0].nbytes == even.codecs[0].nbytes
-    assert planned.distance(0) < 0.7 * even.distance(0) and planned.distance(7) > even.distance(7)
-    mean, distances = planned.table().mean(0), [planned.distance(index) for index in range(8)]
-    planned.exchange(30 * size)
-    assert all(planned.distance(index) < 0.3 * distance for index, distance in enumerate(distances))
-    torch.testing.assert_close(planned.table().mean(0), mean, rtol=0, atol=1e-5)
-
-
-def test_the_grids_of_a_new_plan_fit_at_once():
-    job = Job(size=2, groups=[0] + [1] * 7, shapes=EQUAL_SHAPES, extrapolates=False)
-    job.start()
-    job.disturb(1e-5, 0.01)
-    job.exchange(1)
-    job.disturb(1e-4, 0.1)
-    before = job.distance(0)
-    job.plan(URGENCIES)
-    job.exchange(1)
-    assert job.distance(0) < 0.6 * before
+def test_small_tensors_stay_closer_and_all_come_together_at_their_mean(name, size):
+    job = Job(size, 48, name, shapes=[(2000,), (2000,), (300, 300), (300, 300)])
+    job.train(16, 0.9)
+    assert job.distance(0) < 0.7 * job.distance(3)
+    mean = job.table().mean(0)
+    distances = [job.distance(index) for index in range(4)]
+    job.exchange(20 * size)
+    assert all(job.distance(index) < 0.3 * distance for index, distance in enumerate(distances))
+    torch.testing.assert_close(job.table().mean(0), mean, rtol=0, atol=1e-5)
 
 
 @pytest.mark.parametrize(("momentum", "least", "most"), [(0.9, 0, 0.9), (0, 0.97, 1.03), slow(-0.9, 0.97, 1.03)])
@@ -214,63 +126,11 @@ def test_extrapolation_keeps_learners_closer_with_momentum_and_does_no_harm_with
     assert least < distances[0] / distances[1] < most
 
 
-class Quadratics:
-    """Noisy quadratics, each in a chunk and a parameter group of its own, so that one job trains them all.
-
-    Curvatures are fractions of the optimizer's limit. "unlike" weights have updates of very different sizes, and a
-    "constant" is a large weight that only decays.
-    """
-
-    SIZE = 256
-    CASES = tuple(
-        itertools.product(
-            [("sgd", 0.9), ("sgd", 0.99), ("nesterov", 0.9), ("nesterov", 0.99), ("adam", 0.9), ("adam", 0.99)],
-            [0.002, 0.025, 0.12, 0.9],
-            ["spread", "equal", "unlike", "constant"],
-        )
-    )
-
-    def __init__(self):
-        optimizers, fractions, kinds = zip(*self.CASES, strict=True)
-        names, momenta = zip(*optimizers, strict=True)
-        self.is_adam, self.is_nesterov = (torch.tensor([[n == name] for n in names]) for name in ("adam", "nesterov"))
-        self.momentum = torch.tensor(momenta)[:, None]
-        limit = 2 * (1 + self.momentum) / (1 + 2 * self.momentum * self.is_nesterov - self.momentum * self.is_adam)
-        spread, ones = torch.logspace(-3, 0, self.SIZE), torch.ones(self.SIZE)
-        spectra = torch.stack([ones if kind == "equal" else spread for kind in kinds])
-        # Near the limit of plain momentum, averaging every few steps is unstable even without extrapolation
-        limit = torch.where(self.is_adam | self.is_nesterov, limit, limit / 2)
-        self.curvature = limit * torch.tensor(fractions)[:, None] * spectra
-        self.rate = 1e-3 * torch.stack([spread.flip(0) if kind == "unlike" else ones for kind in kinds])
-        self.has_constant = torch.tensor([kind == "constant" for kind in kinds])
-
-    def variances(self, size, steps, ratio, extrapolates, name="matching", surge=(), urgencies=None):
-        """Returns the learners' variance for each step and case. The steps of `surge` have 100 times the noise."""
-        count = len(self.CASES)
-        job = Job(size, ratio, name, groups=range(count), shapes=[self.SIZE] * count, extrapolates=extrapolates)
-        assert job.codecs[0].chunks.length == self.SIZE and bool(job.codecs[0].observed_updates) == extrapolates
-        x, first, second = torch.zeros(3, size, count, self.SIZE)
-        x[:, self.has_constant, 0] = -1e3
-        job.weights, variances = [list(own) for own in x], []
-        if urgencies:
-            job.plan(urgencies)
-        for step in range(1, steps + 1):
-            gradient = self.curvature * x / self.rate + torch.randn_like(x) * (100 if step in surge else 1)
-            gradient[:, self.has_constant, 0] = 0
-            job.exchange(1)
-            first.mul_(self.momentum).add_(gradient)
-            second.lerp_(gradient.square(), max(1 / step, 0.001))
-            adam = first * (1 - self.momentum) / (1 - self.momentum**step) / (second.sqrt() + 1e-8)
-            sgd = torch.where(self.is_nesterov, gradient + self.momentum * first, first)
-            x -= self.rate * torch.where(self.is_adam, adam, sgd)
-            x[:, self.has_constant, 0] *= 1 - 1e-4
-            variances.append((x - x.mean(0)).square().mean((0, 2)))
-        return torch.stack(variances)
-
-
 def test_where_training_is_stable_it_is_with_extrapolation_and_learners_are_not_much_further_apart(soak):
     """SGD is only extrapolated if it is mistaken for an optimizer like Adam. Even then it must stay stable."""
-    jobs = [(2, 800, 64), (3, 400, 80), (4, 400, 64), (16, 240, 64)] if soak else [(2, 100, 64)]
+    jobs = (
+        [(2, 800, 64), (3, 400, 80), (4, 400, 64), (16, 240, 64)] if soak else [(2, 240, 64)]
+    )  # a momentum of 0.99 swings slowly
     quadratics = Quadratics()
     most = torch.where(quadratics.is_adam[:, 0], 1.3, 3)
     for size, steps, ratio in jobs:
@@ -279,11 +139,6 @@ def test_where_training_is_stable_it_is_with_extrapolation_and_learners_are_not_
         is_stable, factors = late < 10 * earlier, (extrapolated[steps // 2 :].mean(0) / late).sqrt()
         too_far = list(itertools.compress(Quadratics.CASES, is_stable & ~(factors < most)))
         assert is_stable.float().mean() > 0.8 and not too_far, (size, ratio)
-
-
-class AdamQuadratics(Quadratics):
-    SIZE = 1024
-    CASES = tuple(case for case in Quadratics.CASES if case[0][0] == "adam")
 
 
 @pytest.mark.parametrize(
@@ -310,14 +165,14 @@ def test_doubling_is_stable_up_to_the_limit_of_adam_and_after_a_surge(size, rati
 
 @pytest.mark.parametrize(("name", "size"), [("matching", 2), slow("matching", 8), slow("doubling", 8)])
 @pytest.mark.costly
-def test_a_plan_is_stable_up_to_the_limit_of_adam_at_each_of_its_rates(name, size, soak):
-    """Urgent tensors are averaged in nearly every step, and the least urgent ones with a long horizon."""
-    quadratics, steps = AdamQuadratics(), 300 if soak else 80
+def test_each_class_is_stable_up_to_the_limit_of_adam(name, size, soak):
+    """Parts of small tensors are averaged in nearly every step, and those of large ones with a long horizon."""
+    quadratics = AdamQuadratics()
+    steps = 300 if soak else 80
     for shift in range(5 if soak else 1):
-        urgencies = [[64, 4, 1, 1, 0][(index + shift) % 5] for index in range(len(quadratics.CASES))]
-        plain, predicted = (
-            quadratics.variances(size, steps, 25, each, name, urgencies=urgencies) for each in (False, True)
-        )
+        sizes = [[2**10, 2**18, 2**22, 2**22, 2**30][(index + shift) % 5] for index in range(len(quadratics.CASES))]
+        kind = partial(ModuloCodec, whole_sizes=sizes)
+        plain, predicted = (quadratics.variances(size, steps, 25, each, name, kind=kind) for each in (False, True))
         factors = (predicted[steps // 2 :].mean(0) / plain[steps // 2 :].mean(0)).sqrt()
         assert factors[~quadratics.has_constant].max() < 1.3 and factors.max() < 2, factors
 
@@ -348,7 +203,7 @@ def test_a_past_that_was_saved_as_none_loads():
     codec = Job(ratio=64).codecs[0]
     past = {"numel": codec.numel, "earlier": (1, torch.ones(2, 3)), "last": None}
     codec.load_state_dict(codec.state_dict() | {"extrapolation": past})
-    assert codec.state_dict()["extrapolation"].keys() == {"numel", "earlier"}
+    assert codec.state_dict()["extrapolation"].keys() == {"earlier"}
 
 
 def test_weights_may_be_on_another_device_than_the_parameters():

@@ -58,15 +58,15 @@ def test_a_restarted_job_does_not_find_the_old_address_of_nccl(torchrun):
     assert torchrun(2, *SCENES, "restart", restarts=1).stdout.count("ended") == 2
 
 
-def launches_of_short_steps(matrices, shapes):
-    return 6.2 * matrices + 45 * shapes
+def launches_of_damping(matrices):
+    return 4.2 * matrices
 
 
 @pytest.mark.slow
-def test_the_short_steps_of_a_llama_need_little_memory_and_no_wait(torchrun):
+def test_the_damping_of_a_llama_needs_little_memory_and_no_wait(torchrun):
     without, with_rule = map(json.loads, torchrun(1, GPU_PROGRAMS / "rescaling_costs.py").stdout.splitlines())
     assert with_rule["waits"] == without["waits"] and with_rule["peak"] < 0.15
-    assert with_rule["launches"] - without["launches"] <= launches_of_short_steps(matrices=113, shapes=5)
+    assert with_rule["launches"] - without["launches"] <= launches_of_damping(matrices=113)
 
 
 def test_what_a_step_costs(torchrun, soak):
@@ -81,16 +81,15 @@ def test_what_a_step_costs(torchrun, soak):
         assert peak - 0.25 < cost["peak"] <= peak, cost
         assert cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
     coded = costs["compression=64"]
-    assert coded["peak"] < 0.55 and coded["nccl_kernels"] == 1, coded
-    assert coded["waits"] == (1 / 20 if soak else 0), coded  # only the long form has a report of the gradients' sizes
+    assert coded["peak"] <= 1 and coded["nccl_kernels"] == 1 and coded["waits"] == 0, coded
     if soak:
-        assert costs["compression=64, rescaled"]["peak"] < 0.55
+        assert costs["compression=16, rescaled"]["peak"] <= 1 and costs["as on eight hosts"]["peak"] <= 2
     more = {name: costs["rescaled"][name] - costs["float32"][name] for name in ("launches", "waits")}
-    assert more["launches"] <= 10 + launches_of_short_steps(matrices=50, shapes=6) and more["waits"] <= 0.101, more
+    assert more["launches"] <= 10 + launches_of_damping(matrices=50) and more["waits"] <= 0.101, more
     assert costs["rescaled"]["peak"] <= costs["float32"]["peak"] + 0.02
     more = {name: costs["slow_momentum"][name] - costs["rescaled"][name] for name in ("peak", "waits")}
     assert more == {"peak": pytest.approx(0.5, abs=0.02), "waits": 0}  # the allocator rounds sizes up
-    assert costs["slow_momentum"]["launches"] < 100
+    assert costs["slow_momentum"]["launches"] < costs["rescaled"]["launches"] + 50
 
 
 def test_under_mpirun_a_learners_ranks_use_nccl_and_learners_put(mpirun):
@@ -104,11 +103,11 @@ def test_under_mpirun_a_learners_ranks_use_nccl_and_learners_put(mpirun):
 def test_of_a_host_as_one_learner_only_the_compressed_messages_reach_host_memory(mpirun):
     done = mpirun(4, GPU_PROGRAMS / "host_costs.py", "--nodes", "0011", "--compression", 16)
     cost = json.loads(done.stdout)
-    assert cost["sent"] == pytest.approx(1 / 16, rel=0.05), cost
+    assert cost["sent"] == pytest.approx(1 / 30, rel=0.05), cost  # all signs
     assert cost["to_host"] < 1 / 8, cost  # with the rescaler's statistics, which are large beside such small tensors
-    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 600 + launches_of_short_steps(matrices=60, shapes=1), cost
-    # The rescaler and the planner each read their statistics in one of the four steps
-    assert cost["waits"] + cost["polls"] <= 4.5, cost
+    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 700, cost
+    # The rescaler reads its statistics in one of the four steps
+    assert cost["waits"] + cost["polls"] <= 4.25, cost
 
 
 def test_the_training_loop_all_reduces_during_the_backward_pass_with_the_result_of_cpus(mpirun, tmp_path):
@@ -132,7 +131,7 @@ def test_a_run_measures_its_link_by_nccl(torchrun, tmp_path, fits, chosen):
     assert "by NCCL" in done.stdout and f"--set compression={chosen} pins it" in done.stdout
     assert "is aborted" not in done.stderr
     sent = json.loads((tmp_path / "result.json").read_text())["bytes_sent_between_nodes_per_step"]
-    assert sent == pytest.approx(5e5 / chosen, rel=0.1)
+    assert sent == pytest.approx(5e5 / max(30, chosen), rel=0.1)
 
 
 def test_hierarchical_averages_by_nccl_and_only_the_share_that_crosses_reaches_the_host(mpirun):

@@ -27,6 +27,7 @@ ONLY_IN_SOAK = ("0.1.0-72ab", "0.1.0-e922", "0.1.0-222a", "0.2.0", "0.3.0", "0.4
 # These take long, so without --soak only the first release that had them stands for the later ones
 FIRST_RELEASE = {"asr-whisper": "0.9.0", "nlp-sharded": "0.10.0"}
 ROUNDING = 1e-4  # of a loss, on another processor
+OTHER_CODEC = 0.1  # of a loss
 
 
 def stored_runs():
@@ -85,6 +86,8 @@ def test_optimizer_states_resume(tmp_path, soak):
     for release in archives:
         for rank in range(2):
             then, now = (read(tmp_path / release / f"states/{mode}-{rank}.json") for mode in ("store", "resume"))
+            if "slow" in then["losses"]:  # it goes on with today's codec
+                assert now["losses"].pop("slow") == pytest.approx(then["losses"].pop("slow"), rel=OTHER_CODEC), release
             assert now["losses"] == pytest.approx(then["losses"], rel=ROUNDING), release
             assert not [line for line in now["warnings"] if "state" in line or "position" in line], release
 

@@ -1,10 +1,12 @@
-"""A model whose gradients are noise, and far larger in its first tensors than in the others."""
+"""A model whose gradients are noise, and whose first tensors are far smaller than the others."""
 
 import torch
 from torch import nn
 
-URGENT = 2  # tensors, of 24
-SHAPE = 80, 100  # so that a message of compression=64 has room for two classes
+from horovod_dpsgd.pytorch.dtensor import local
+
+SMALL = 8  # tensors
+SHAPES = [(32, 32)] * SMALL + [(240, 200)] * 4  # so that a message of compression=64 has room for two classes
 
 
 class UnlikeTensors(nn.ParameterList):
@@ -12,15 +14,12 @@ class UnlikeTensors(nn.ParameterList):
 
     def __init__(self):
         numbers = torch.Generator().manual_seed(0)
-        super().__init__(0.1 * torch.randn(*SHAPE, generator=numbers, dtype=torch.float32) for _ in range(24))
-        self.urgent = range(URGENT)
+        super().__init__(0.1 * torch.randn(shape, generator=numbers, dtype=torch.float32) for shape in SHAPES)
 
     def forward(self, step, rank):
         """Returns the loss."""
         numbers = torch.Generator().manual_seed(1000 * step + rank)
-        noise = torch.randn(len(self), *SHAPE, generator=numbers, dtype=torch.float32)
-        noise[self.urgent] *= 100
-        return (torch.stack(list(self)) * noise).sum()
+        return sum((p * torch.randn(p.shape, generator=numbers, dtype=torch.float32)).sum() for p in self)
 
     def train_steps(self, optimizer, steps, rank):
         for step in steps:
@@ -28,15 +27,16 @@ class UnlikeTensors(nn.ParameterList):
             self(step, rank).backward()
             optimizer.step()
 
-    def table(self):
-        """Returns the weights, with a row for each tensor."""
-        return torch.stack([p.detach().flatten() for p in self])
+    def flat(self):
+        """Returns this rank's weights."""
+        return torch.cat([local(p.detach()).flatten() for p in self])
 
     def distances(self, learners):
         """Returns each tensor's standard deviation over the ranks."""
-        return torch.stack(learners.gather(self.table())).var(0).mean(1).sqrt()
+        variances = torch.stack(learners.gather(self.flat())).var(0)
+        return torch.stack([part.mean().sqrt() for part in variances.split([local(p).numel() for p in self])])
 
-    def urgent_over_others(self, learners):
-        """Returns the distance of the urgent tensors, relative to that of the typical one."""
+    def small_over_large(self, learners):
+        """Returns the largest distance of a small tensor, relative to that of the large ones."""
         distances = self.distances(learners)
-        return float(distances[self.urgent].max() / distances.median())
+        return float(distances[:SMALL].max() / distances[SMALL:].mean())

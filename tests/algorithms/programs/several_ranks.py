@@ -5,6 +5,7 @@ import sys
 import tempfile
 from contextlib import nullcontext
 from importlib.util import find_spec
+from itertools import pairwise
 from pathlib import Path
 from unittest import mock
 
@@ -207,13 +208,18 @@ def compressed():
 
 @mock.patch("horovod_dpsgd.gossip.codecs.classes.CHUNKS_PER_CLASS", 3)
 def shared_budget():
-    """The urgent tensors lie in the first half of the weights, and need the bytes of both ranks."""
+    """The small tensors lie in the first half of the weights, and need the bytes of both ranks."""
     model = UnlikeTensors()
-    optimizer = wrap(model, lambda m: torch.optim.AdamW(m.parameters()), compression=64, rescale_updates=False)
+    optimizer = wrap(
+        model,
+        lambda m: torch.optim.AdamW(m.parameters()),
+        compression=128 if LEARNERS == 2 else 64,
+        rescale_updates=False,
+    )
     model.train_steps(optimizer, range(14), RANK)
-    weights = job.gather(model.table())
+    weights = job.gather(model.flat())
     assert torch.equal(weights[RANK], weights[RANK // K * K])
-    assert model.urgent_over_others(job) < (0.2 if LEARNERS == 2 else 0.5), model.urgent_over_others(job)
+    assert model.small_over_large(job) < 0.6, model.small_over_large(job)
     optimizer.close()
 
 
@@ -221,9 +227,11 @@ def observed_share():
     """The codec predicts weights from their updates, so it must also see them in steps without an exchange."""
     optimizer = wrap(model := Network(), compression=4, local_steps=4)
     seen = []
+    before = torch.cat(optimizer.algorithm.part.parameters)
     optimizer.algorithm.exchange.codec.observe = lambda _, __, weights: seen.append(torch.cat(weights))
     train(model, optimizer, range(3))
-    assert len(seen) in (0, 2) and any(job.gather(seen)) and not (seen and torch.equal(*seen))
+    assert len(seen) in (0, optimizer.algorithm.exchange.codec.observed_updates) and any(job.gather(seen))
+    assert not any(torch.equal(*pair) for pair in pairwise([before, *seen]))
     optimizer.close()
 
 
@@ -339,7 +347,10 @@ def resumed():
     check(again, optimizer)
 
     optimizer = wrap(model := Network(), **mixing)
-    state["decentralized"]["model"]["last.bias"] += RANK  # as if the ranks had been in other learners
+    state["decentralized"]["model"]["last.bias"] += 1e-15 * RANK  # as unlike processors leave them
+    optimizer.load_state_dict(state)
+    train(model, optimizer, range(1))
+    state["decentralized"]["learner"] = RANK % K  # as if the ranks had been in other learners
     optimizer.load_state_dict(state)
     with pytest.raises(ValueError, match="loaded different weights"):
         train(model, optimizer, range(1))

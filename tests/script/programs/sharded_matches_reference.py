@@ -6,9 +6,9 @@ usage: torchrun --nproc-per-node 4 sharded_matches_reference.py
 import io
 import os
 
+import damped_gradients
 import pytest
 import second_moments
-import short_steps
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -26,7 +26,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import topology
 from tests.support.forms import IS_LONG
-from tests.support.unlike_tensors import URGENT, UnlikeTensors
+from tests.support.unlike_tensors import UnlikeTensors
 
 REPLICAS, STEPS = 2, 4
 LAYERS = 2 if IS_LONG else 1
@@ -156,7 +156,7 @@ assert max(rates) == 0.01 * max(factors[rank]) and 1 < max(map(max, factors)) < 
 optimizer.close()
 if IS_LONG:  # the small network below has shards of rows too
     second_moments.check(sharded(mesh["shard"]))
-short_steps.check(lambda i, tensor: distribute_tensor(tensor, mesh["shard"], [Shard(1 if i == 1 else 0)]))
+damped_gradients.check(lambda i, tensor: distribute_tensor(tensor, mesh["shard"], [Shard(1 if i == 1 else 0)]))
 
 # Compressed exchanges bring the replicas together at their mean
 model = sharded(mesh["shard"])
@@ -175,14 +175,13 @@ with optimizer.averaged():
     torch.testing.assert_close(whole(model), mean, rtol=0, atol=1e-6)
 optimizer.close()
 
-# With Adam, the shards of the tensors with large gradients get more of the bytes
+# The shards of small tensors get more of the bytes
 model = UnlikeTensors()
 fully_shard(model, mesh=mesh["shard"])
 inner = torch.optim.AdamW(model.parameters())
 optimizer = dpsgd.DecentralizedOptimizer(inner, model, mesh=mesh["replicate"], compression=64, rescale_updates=False)
-model.train_steps(optimizer, range(3), rank)
-urgencies = optimizer.algorithm.exchange.codec.urgencies
-assert min(urgencies[:URGENT]) > 30 * max(urgencies[URGENT:])
+model.train_steps(optimizer, range(14), rank)
+assert model.small_over_large(optimizer.algorithm.counterparts) < 0.8
 optimizer.close()
 
 # A learning rate that is a tensor is still the script's own after the first broadcast, and after a state is loaded

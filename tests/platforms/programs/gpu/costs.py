@@ -5,7 +5,6 @@ Rank 0 prints a line of JSON for each case. Memory is in multiples of the weight
 
 import gc
 import json
-import math
 from contextlib import nullcontext
 from unittest import mock
 
@@ -93,25 +92,22 @@ CASES = {
     "rescaled": {"rescale_updates": True},
     "slow_momentum": {"rescale_updates": True, "slow_momentum": True},
     "compression=64": {"compression": 64},
-    "compression=64, rescaled": {"compression": 64, "rescale_updates": True},
+    "compression=16, rescaled": {"compression": 16, "rescale_updates": True},
+    "as on eight hosts": {"compression": 16, "rescale_updates": True},
 }
 torch.cuda.set_device(dpsgd.local_rank())
 # The first steps copy gigabytes to host memory to make and check an equal start. They are not measured
 mock.patch.object(Learners, "broadcast_").start()
 mock.patch("horovod_dpsgd.script.state.state_sync.checksum", return_value=0).start()
 algorithms.base.checksum = lambda _: 0  # a mock would keep the weights alive
-# cuFFT does not run on the stand-in. A copy has the same result's memory, and one launch
-mock.patch("horovod_dpsgd.gossip.codecs.modulo._fourier", lambda rows, inverse=False: rows.clone()).start()
-# Gradients have no values here. Small tensors are urgent, as in real networks
-mock.patch(
-    "horovod_dpsgd.algorithms.traffic.urgency.urgencies", return_value=[1 / math.prod(s) for s in SHAPES]
-).start()
 mock.patch("horovod_dpsgd.algorithms.rescaling.slow_momentum.START_STEP", 0).start()
 if not IS_LONG:
-    del CASES["bfloat16"], CASES["compressed"], CASES["compression=64, rescaled"]
+    del CASES["bfloat16"], CASES["compressed"], CASES["compression=16, rescaled"], CASES["as on eight hosts"]
 for case, arguments in CASES.items():
     gc.collect()  # or the buffers of the last case would be freed during this one
-    with WithoutLibraries() if arguments.get("rescale_updates") else nullcontext():
+    libraries = WithoutLibraries() if arguments.get("rescale_updates") else nullcontext()
+    anchors = 3 if case == "as on eight hosts" else 1
+    with libraries, mock.patch("horovod_dpsgd.gossip.codecs.signs.count_anchors", return_value=anchors):
         costs = measure(**arguments)
     if dpsgd.rank() == 0:
         print(json.dumps({"case": case} | costs))

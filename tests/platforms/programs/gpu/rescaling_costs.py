@@ -1,7 +1,7 @@
 """What `rescale_updates` adds to a fused AdamW's step on a simulated GPU, for the shapes of Llama 3.2 1B.
 
-Prints a line of JSON without the short steps along sharp directions, and one with them. `peak` is in multiples of the
-weights. Kernels compute nothing here.
+Prints a line of JSON without the damping of gradients, and one with it. `peak` is in multiples of the weights.
+Kernels compute nothing here.
 """
 
 import json
@@ -30,9 +30,8 @@ launches = count("launches")
 optimizer.step()
 of_adam = count("launches") - launches
 base = torch.cuda.memory_allocated()
-for has_rule in (False, True):
-    rescaler = Rescaler(optimizer, model, lambda: 8)
-    rescaler.rescales_all_directions = not has_rule
+for damps in (False, True):
+    rescaler = Rescaler(optimizer, model, lambda: 8, damps_gradients=damps)
     torch.cuda.reset_peak_memory_stats()
     for step in range(WARM_UP + STEPS):
         if step == WARM_UP:
@@ -42,4 +41,4 @@ for has_rule in (False, True):
     costs = {name: (count(name) - value) / STEPS for name, value in before.items()}
     costs["launches"] -= of_adam
     costs["peak"] = (torch.cuda.max_memory_allocated() - base) / sum(p.nbytes for p in model)
-    print(json.dumps({"has_rule": has_rule} | {name: round(value, 3) for name, value in costs.items()}))
+    print(json.dumps({"damps": damps} | {name: round(value, 3) for name, value in costs.items()}))

@@ -22,7 +22,7 @@ from horovod_dpsgd.gossip.codecs.codec import CopyCodec
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.pytorch import common_calls, process_groups
-from tests.script.programs import second_moments, short_steps
+from tests.script.programs import damped_gradients, second_moments
 from tests.support.forms import IS_LONG
 
 if "OMPI_COMM_WORLD_RANK" in os.environ or "PMI_RANK" in os.environ:
@@ -118,7 +118,7 @@ def ddp() -> None:
 def moments() -> None:
     model = nn.ParameterList(torch.zeros(shape) for shape in [(9, 4), (9,), (3, 4, 2), ()]).cuda()
     second_moments.check(model, fused=True)
-    short_steps.check(lambda _, tensor: tensor.cuda(), fused=True, lr=torch.tensor(1e-3, device="cuda"))
+    damped_gradients.check(lambda _, tensor: tensor.cuda(), fused=True, lr=torch.tensor(1e-3, device="cuda"))
 
 
 def sharded() -> None:

@@ -136,27 +136,24 @@ def check_a_run_resumes_exactly_while_profiles_travel() -> None:
     assert torch.equal(runs[0], runs[1]) and torch.equal(runs[0], runs[2])
 
 
-def check_short_steps_resume_exactly_and_a_state_of_format_22_goes_on_without_them() -> None:
-    def trained(state: dict | None, steps: range, loads: bool = True) -> tuple[torch.Tensor, dict]:
+def check_damping_resumes_exactly_and_has_a_switch() -> None:
+    def trained(state: dict | None, steps: range, **options) -> tuple[UnlikeTensors, dict]:
         model = UnlikeTensors()
-        optimizer = dpsgd.DecentralizedOptimizer(torch.optim.AdamW(model.parameters()), model, rescale_updates=True)
-        if state and loads:
-            optimizer.load_state_dict(copy.deepcopy(state))
+        adam = torch.optim.AdamW(model.parameters())
+        optimizer = dpsgd.DecentralizedOptimizer(adam, model, rescale_updates=True, **options)
+        if state:
+            optimizer.load_state_dict(state)
         model.train_steps(optimizer, steps, learners.rank)
         saved = copy.deepcopy(optimizer.state_dict())
         optimizer.close()
-        return model.table(), saved
-
-    def count_matrices(state: dict) -> int:
-        return len(state["decentralized"]["rescaling"]["sharp_directions"]["matrices"])
+        return model, saved
 
     whole, _ = trained(None, range(8))
     _, state = trained(None, range(6))
-    assert count_matrices(state) == 24
-    assert torch.equal(trained(state, range(6, 8))[0], whole)
+    assert torch.equal(trained(state, range(6, 8))[0].flat(), whole.flat())
 
-    state["decentralized"]["format"] = 22
-    del state["decentralized"]["rescaling"]["sharp_directions"]
-    for loads in (True, learners.rank == 0):
-        _, state = trained(state, range(2), loads)  # a learner that takes rank 0's weights leaves out one update
-        assert count_matrices(state) == 0
+    undamped, _ = trained(None, range(6, 8), damp_gradients=False)
+    untouched = UnlikeTensors()
+    untouched(7, learners.rank).backward()
+    for with_damping, without, expected in zip(whole, undamped, untouched, strict=True):
+        assert torch.equal(without.grad, expected.grad) and not torch.equal(with_damping.grad, expected.grad)
