@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
+from horovod_dpsgd.gossip.codecs.signs import SignCodec
 from horovod_dpsgd.gossip.transports.link_trial import Link
 from horovod_dpsgd.job.placement import Placement
 from horovod_dpsgd.training import link_choice
@@ -60,6 +61,13 @@ def test_the_best_measurement_decides(run_on, node_of, seconds, is_warmed_up, pi
     link_choice.fit(state, algorithm, 1.0, is_warmed_up)
     assert state.log.say.call_args.args[0].endswith(f"({pin} pins it)")
     assert not topology_choice.depends_on_link(state.recipe, state.learners)
+
+
+def test_a_review_knows_that_signs_send_at_most_a_thirtieth(run_on):
+    state, algorithm = run_on((0, 1), 60, 60, 60, 3)
+    algorithm.exchange.codec = mock.Mock(SignCodec)
+    link_choice.fit(state, algorithm, 1.0, is_warmed_up=True)
+    assert state.recipe.compression == 64 and not link_choice.review(state, algorithm, 1.0)
 
 
 def test_a_review_names_far_less_compression_and_changes_nothing(run_on):

@@ -100,3 +100,18 @@ def test_a_ranks_turn_lasts_until_its_model_is_on_its_gpu(learners, tmp_path):
     task.maker = Model
     initial_model.make(task.recipe.model_copy(update={"device": "cuda"}), task, learners, tmp_path)
     assert other_rank.exitcode == 0
+
+
+@pytest.mark.parametrize(
+    ("topology", "ranks", "ranks_per_learner", "copies"),
+    [
+        ("matching", 2, 1, 1),
+        ("matching", 8, 1, 1),
+        ("doubling", 8, 1, 2),
+        ("doubling", 64, 1, 4),
+        ("doubling", 64, 8, 1),
+    ],
+)
+def test_the_anchors_of_signs_count_beside_adams_moments(topology, ranks, ranks_per_learner, copies):
+    compressed = recipe(f"--recipe=fine-tune-gpt2 --topology={topology} --set=compression=64")
+    assert memory.copies_of_weights(compressed, ranks, ranks_per_learner) == 2 + copies
