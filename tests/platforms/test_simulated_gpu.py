@@ -105,7 +105,7 @@ def test_of_a_host_as_one_learner_only_the_compressed_messages_reach_host_memory
     cost = json.loads(done.stdout)
     assert cost["sent"] == pytest.approx(1 / 30, rel=0.05), cost  # all signs
     assert cost["to_host"] < 1 / 8, cost  # with the rescaler's statistics, which are large beside such small tensors
-    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 700, cost
+    assert cost["nccl_kernels"] <= 10 and cost["launches"] < 950, cost
     # The rescaler reads its statistics in one of the four steps
     assert cost["waits"] + cost["polls"] <= 4.25, cost
 

@@ -60,7 +60,7 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
 def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded_python, tmp_path, soak):
     def train(name, steps, *options, each=2):
         recipe = "--recipe mnist-default --synthetic --batch-size 16 --lr 0.001 --set model_options.hidden=[1400]"
-        recipe += " --set optimizer=adamw --set rescale_updates=true --set eval_own=false --set compression=16"
+        recipe += " --set optimizer=adamw --set rescale_updates=true --set eval_own=false --set compression=32"
         words = [*recipe.split(), "--max-steps", str(steps), "--output", str(tmp_path / name), *options]
         done = run_on_host1(
             ["mpirun", "-np", str(2 * each), *mpirun_hosts(each), loaded_python, TRAIN, *words], timeout=HUNG
@@ -71,9 +71,9 @@ def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded
     steps = 12 if soak else 3
     output, whole = train("whole", steps)
     assert "2 learners of 2 ranks on 2 hosts, " in output
-    assert "topology auto has chosen ranks_per_learner=2 with compression=16" in output
+    assert "topology auto has chosen ranks_per_learner=2 with compression=32" in output
     weights = 784 * 1400 + 1400 + 1400 * 10 + 10
-    assert 2 * whole["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 16, rel=0.01)
+    assert 2 * whole["bytes_sent_between_nodes_per_step"] == pytest.approx(4 * weights / 32, rel=0.01)
 
     train("parts", 5 if soak else 2)
     _, parts = train("parts", steps, "--resume", "--diagnostics", "--set", "diagnostics_samples=64")

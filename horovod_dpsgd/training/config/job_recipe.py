@@ -55,7 +55,8 @@ def default_folder(job: str, recipe: Recipe) -> Path:
 
     The name is that of format 20, so that a job finds its run after an upgrade. Later keys must be left out of it.
     """
-    keys = recipe.model_dump(mode="json", exclude={"chat_version"}) | {"format": 20, "auto_choice": {}}
+    later_keys = {"chat_version", "damp_gradients"}
+    keys = recipe.model_dump(mode="json", exclude=later_keys) | {"format": 20, "auto_choice": {}}
     checksum = zlib.crc32((job + recipe_yaml.dump(keys)).encode())
     return Path("runs", f"{recipe.task}-{recipe.algo}-{checksum:x}")
 
