@@ -45,7 +45,7 @@ network = nn.Sequential(nn.Linear(2, 32), nn.ReLU(), nn.Linear(32, 2)).to(device
 model = DistributedDataParallel(network)
 optimizer = torch.optim.AdamW(model.parameters())
 if not args.plain:
-    optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)  # DPSGD
+    optimizer = dpsgd.DecentralizedOptimizer(optimizer, model)  # DPSGD
 scheduler = torch.optim.lr_scheduler.OneCycleLR(optimizer, max_lr=0.05, total_steps=EPOCHS * len(loader))
 
 parts = {"optimizer": optimizer, "scheduler": scheduler, "network": network}

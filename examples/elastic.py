@@ -26,7 +26,7 @@ model = torch.nn.Sequential(
     torch.nn.Linear(2, 64), torch.nn.ReLU(), torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 2)
 )
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)
+optimizer = dpsgd.DecentralizedOptimizer(optimizer, model)
 sampler = DistributedSampler(data, num_replicas=dpsgd.size(), rank=dpsgd.rank())
 loader = DataLoader(data, batch_size=50, sampler=sampler)
 epochs = int(sys.argv[1]) if len(sys.argv) > 1 else 30

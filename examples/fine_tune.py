@@ -27,7 +27,7 @@ parser.add_argument("--asynchronous", action="store_true", help="wait for no str
 args = parser.parse_args()
 
 options = {"compression": args.compression or "none", "asynchronous": args.asynchronous}
-DecentralizedTrainer = decentralized(Trainer, rescale_updates=True, **options)  # 2: before TrainingArguments
+DecentralizedTrainer = decentralized(Trainer, **options)  # 2: before TrainingArguments
 
 tokenizer = AutoTokenizer.from_pretrained(args.model)
 tokens = torch.tensor(tokenizer(args.text.read_text(encoding="utf-8"), verbose=False).input_ids)

@@ -81,7 +81,7 @@ if __name__ == "__main__":
     model = GPT()
     best = args.folder / "best.pt"
     optimizer = dpsgd.DecentralizedOptimizer(  # 2: one wrapper for both optimizers
-        muon_and_adamw(model), model, rescale_updates=True, asynchronous=True, compression="auto"
+        muon_and_adamw(model), model, asynchronous=True, compression="auto"
     )
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 - step / args.steps)
     optimizer.register_state(scheduler)  # 3: a replacement receives it

@@ -54,7 +54,7 @@ if args.plain:
     optimizer = hvd.DistributedOptimizer(optimizer, **options)
     averaged = nullcontext
 else:
-    optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True, **options)  # DPSGD
+    optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, **options)  # DPSGD
     averaged = optimizer.averaged  # DPSGD
 
 checkpoint = args.folder / "checkpoint.pt"

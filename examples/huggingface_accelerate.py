@@ -17,7 +17,7 @@ from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator  # 1
 
 folder = Path(sys.argv[1] if len(sys.argv) > 1 else "runs/huggingface_accelerate")
 same_order = DataLoaderConfiguration(use_seedable_sampler=True)  # after a resume
-accelerator = DecentralizedAccelerator(rescale_updates=True, dataloader_config=same_order)  # 2: instead of Accelerator
+accelerator = DecentralizedAccelerator(dataloader_config=same_order)  # 2: instead of Accelerator
 
 torch.manual_seed(0)
 angle = torch.rand(4000) * 6

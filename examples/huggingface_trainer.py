@@ -12,7 +12,7 @@ from transformers import BertConfig, BertForSequenceClassification, Trainer, Tra
 
 from horovod_dpsgd.integrations.transformers import decentralized  # 1
 
-DecentralizedTrainer = decentralized(Trainer, rescale_updates=True)  # 2: before TrainingArguments are made
+DecentralizedTrainer = decentralized(Trainer)  # 2: before TrainingArguments are made
 
 torch.manual_seed(0)
 sentences = torch.randint(0, 10, (2500, 9))

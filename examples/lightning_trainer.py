@@ -45,7 +45,7 @@ evaluation = DataLoader(TensorDataset(points[3000:], label[3000:]), batch_size=5
 
 best = ModelCheckpoint(monitor="accuracy", mode="max")
 trainer = Trainer(
-    strategy=DecentralizedStrategy(rescale_updates=True),  # 2
+    strategy=DecentralizedStrategy(),  # 2
     max_epochs=8,
     check_val_every_n_epoch=2,
     callbacks=[best],

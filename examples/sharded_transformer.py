@@ -53,7 +53,7 @@ for block in model.blocks.layers:
     fully_shard(block, mesh=mesh["shard"])  # by this dimension only, or gradients are averaged over replicas, too
 fully_shard(model, mesh=mesh["shard"])
 optimizer = torch.optim.AdamW(model.parameters(), lr=5e-3)
-optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, mesh=mesh["replicate"], rescale_updates=True)  # 2
+optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, mesh=mesh["replicate"])  # 2
 
 
 def loss_and_accuracy(count: int, seed: int) -> tuple[torch.Tensor, torch.Tensor]:

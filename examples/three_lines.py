@@ -21,7 +21,7 @@ model = torch.nn.Sequential(
     torch.nn.Linear(2, 64), torch.nn.ReLU(), torch.nn.Linear(64, 64), torch.nn.ReLU(), torch.nn.Linear(64, 2)
 )
 optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
-optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)  # 2
+optimizer = dpsgd.DecentralizedOptimizer(optimizer, model)  # 2
 sampler = DistributedSampler(data, num_replicas=dpsgd.size(), rank=dpsgd.rank())  # 3
 
 for epoch in range(30):

@@ -21,8 +21,8 @@ class Mixing:
     Attributes:
         compression: "bfloat16" exchanges weights rounded to bfloat16. With a number N an exchange sends at most 1/N of
             their float32 size (see `gossip.codec_class`). With the topology `hierarchical`, hosts exchange 1/N of
-            the weights instead (see `gossip.transports.crossing`). With "auto" each pair sends what its link carries in
-            a step.
+            the weights instead (see `gossip.transports.crossing`). With "auto" each asynchronous pair sends what its
+            link carries in a step. Synchronous learners replace it by a number (see `algorithms.traffic.link_fit`).
         local_steps: Average only once in this many steps; nothing is sent in between.
         mixing_strength: Move only this fraction of the way to the average. A number, or a function of the step.
         mixing_delay: Average the weights of this many steps ago, so that an exchange may take longer than a step. It
@@ -77,8 +77,9 @@ REFUSED: dict[tuple[str, str], str] = {
         for key in DEFAULTS
         if key not in (*ASYNCHRONOUS, "outer_momentum")
     },
-    ("synchronous", "compression=auto"): 'compression "auto" needs asynchronous=True (in a recipe, algo adpsgd), as '
-    "synchronous learners all wait for the slowest link. Give them a number, such as 64",
+    ("synchronous elastic", "compression=auto"): 'in an elastic job, compression "auto" needs asynchronous=True (in a '
+    "recipe, algo adpsgd). Leave it out, or give a number, such as 64",
+    ("compression=auto", "outer_lr"): 'outer_lr needs the average of all weights, and compression "auto" sends a share',
     ("compression=N", "outer_lr"): "outer_lr needs the average of all weights, and a numeric compression sends a share",
     ("slow_momentum", "not rescaled"): "slow_momentum needs rescale_updates=True",
     ("slow_momentum", "outer_lr"): "slow_momentum and outer_lr each add a momentum over many steps: use only one",
@@ -122,12 +123,12 @@ def refusal(
     compression = mixing.compression if isinstance(mixing.compression, str) else "N"
     modes = {
         "asynchronous": asynchronous,
-        "synchronous": not asynchronous,
+        "synchronous elastic": elastic and not asynchronous,
         "elastic": elastic,
         "mesh": mesh,
         "ranks_per_learner": ranks_per_learner not in (None, 1),
         "slow_momentum": slow_momentum,
-        "not rescaled": not rescale_updates,
+        "not rescaled": rescale_updates is False,
         "compressed hierarchical": topology == "hierarchical" and compression != "none",
     }
     features = {topology, f"compression={compression}", *mixing.used()}

@@ -4,6 +4,7 @@ The given state is never modified, and no weights are copied. Each function rais
 names `origin` in it. States store their format from 13 on. One without it takes all steps, which keep what it has.
 """
 
+import re
 from typing import Any
 
 import torch
@@ -91,6 +92,8 @@ def _to_10(state: State) -> State:
 
 
 def _to_26(state: State) -> State:
+    if "saved_by" in state:
+        state = state | {"options": _options_in(state), "rates_may_differ": True}
     state = _without_codes(state)
     state |= {key: _without_codes(value) for key, value in state.items() if key.startswith("share ")}  # of one rank
     if "rescaling" in state:
@@ -98,6 +101,18 @@ def _to_26(state: State) -> State:
         matrices = rescaling.pop("sharp_directions", {"matrices": []})["matrices"]
         state["rescaling"] = rescaling | {"damping": [[position, directions] for position, directions, *_ in matrices]}
     return state
+
+
+def _options_in(state: State) -> State:
+    """Return what a state tells of its script's options. It does not tell the N of a compression."""
+    found = re.search(r"topology (.+?)(?: of (\d+) ranks each)?(?:, seed .*)?$", state["saved_by"])
+    if not found or found[1] == "none (ssgd)" or not state["step"]:
+        return {}
+    options = {"topology": found[1], "ranks_per_learner": int(found[2] or 1)}
+    options |= {"rescale_updates": "rescaling" in state, "scale_clipping": False}
+    codecs = [state, *(value for key, value in state.items() if key.startswith("share "))]
+    may_compress = found[1] == "hierarchical" or any("scales" in each or "distances" in each for each in codecs)
+    return options if may_compress else options | {"compression": "none"}
 
 
 def _without_codes(state: State) -> State:

@@ -25,6 +25,7 @@ from horovod_dpsgd.system import cgroups, launching
 # PyTorch reads this when it is loaded. More threads would not help, as the tensors are small and the cores are busy.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 os.environ.setdefault("OMPI_MCA_mpi_yield_when_idle", "1")  # several jobs run at the same time
+os.environ.setdefault("DPSGD_QUIET", "1")  # many tests require that a correct script prints no warning
 os.environ.setdefault("OMPI_MCA_btl", "^ofi")  # ofi sleeps for a second in every MPI_Init, and finds no network
 
 REPOSITORY = Path(__file__).resolve().parents[1]

@@ -16,7 +16,7 @@ LEARNERS = 4
 # By the factor on the usual rate. SSGD at 8 tells whether DPSGD at 16 only takes smaller steps
 METHODS = {1: BOTH, 4: BOTH, 8: (SSGD,), 16: BOTH}
 ONLY_THE_RESULT = settings("eval_own=false", "checkpoint_at_end=false")
-PLAIN = settings("rescale_updates=false")  # the recipes rescale; `rescaling.py` has these runs
+PLAIN = settings("rescale_updates=false", "scale_clipping=false")  # the recipes rescale; `rescaling.py` has these runs
 GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2", PLAIN)
 RESNET = Net("ResNet-18", "cv", "fine-tune-resnet", PLAIN)
 ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder", (*PLAIN, "--batch-size", "16"))

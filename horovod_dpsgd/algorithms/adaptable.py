@@ -69,7 +69,7 @@ class Adaptable(Algorithm):
 
     def clip_gradients(self) -> None:
         if self.settings.clip_norm is not None:
-            self.replica.clip_gradients(self.parameters.parameters, self.settings.clip_norm)
+            self.replica.clip_gradients(self.parameters.parameters, self.clip_factor * self.settings.clip_norm)
 
     def keep_restored_weights(self) -> bool:
         """Skip this step's average and return True if the script changed the weights after they were published."""

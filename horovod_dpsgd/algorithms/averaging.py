@@ -119,7 +119,7 @@ def average_(
     if is_coded == "auto" and not is_elastic and numel >= coded_mean.MIN_PROBED_WEIGHTS:
         is_coded = learners.nodes > 1
     if is_coded and not is_elastic and coded_mean.is_worthwhile(numel, sum_dtype):
-        _average_in_segments(tensors, learners, torch.float32, is_coded=True)
+        _mean_in_segments(tensors, tensors, learners, torch.float32, is_coded=True)
         return
 
     gpus = nccl.borrow(learners, f"a mean of {numel} numbers in {len(tensors)} tensors")
@@ -129,24 +129,42 @@ def average_(
             learners.wait_until(gpus.all_reduce(total), "a mean")
             total.div_(learners.size)
     elif numel > coded_mean.MIN_SEGMENT and not is_elastic:
-        _average_in_segments(tensors, learners, sum_dtype, is_coded=False)
+        _mean_in_segments(tensors, tensors, learners, sum_dtype, is_coded=False)
     else:
         # A single call, so that in an elastic job all weights are the mean of the same learners.
         mean = learners.flat_mean(tensors, sum_dtype, is_coded=is_coded if is_elastic else False)
         _scatter(mean, tensors)
 
 
-def _average_in_segments(tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype, is_coded: bool) -> None:
+@torch.no_grad()
+def mean_into(means: Sequence[Tensor] | None, tensors: Sequence[Tensor], learners: Learners, is_coded: bool) -> None:
+    """Like `average_` in a fixed group, but the tensors are only read, and only host memory is used. Collective.
+
+    Args:
+        means: Copies of the tensors, which get the result. None on a rank that only contributes.
+    """
+    if tensors:
+        dtype = functools.reduce(torch.promote_types, (t.dtype for t in tensors), torch.float32)
+        is_coded = is_coded and coded_mean.is_worthwhile(sum(t.numel() for t in tensors), dtype)
+        _mean_in_segments(means, tensors, learners, dtype, is_coded)
+
+
+def _mean_in_segments(
+    means: Sequence[Tensor] | None, tensors: Sequence[Tensor], learners: Learners, dtype: torch.dtype, is_coded: bool
+) -> None:
     """Take a mean segment by segment, so that only one is in host memory at a time."""
-    numel = sum(t.numel() for t in tensors)
-    segments = views_by_bucket(tensors, coded_mean.segment_length(numel // 2))
+    length = coded_mean.segment_length(sum(t.numel() for t in tensors) // 2)
+    segments = views_by_bucket(tensors, length)
+    targets = views_by_bucket(means, length) if means else None
     is_logging = learners.whereabouts.of_job.rank == 0  # each shard of a model has its own `learners`
     logged_at = time.monotonic()
     for done, segment in enumerate(segments):
         if is_logging and time.monotonic() > logged_at + LOG_SECONDS:
             logged_at = time.monotonic()
             log.warning("a mean of the weights is %d %% done", 100 * done // len(segments))
-        _scatter(learners.flat_mean(segment, dtype, is_coded), segment)
+        mean = learners.flat_mean(segment, dtype, is_coded)
+        if targets:
+            _scatter(mean, targets[done])
 
 
 def _scatter(flat: Tensor, tensors: Sequence[Tensor]) -> None:

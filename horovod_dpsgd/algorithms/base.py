@@ -61,11 +61,11 @@ class Settings:
         ahead: Whether nothing but the algorithm changes the weights between two steps, as in the training loop.
         power_sgd_rank: The rank of the matrices that PowerSGD sends in place of SSGD's gradients. 0 disables it.
         rescale_updates: Whether decentralized algorithms scale Adam-like updates up to SSGD's size (see `rescaling`).
-            None means that the script has not chosen, and counts as False.
         mixing: The options that were passed to `of`. The learners of an elastic job check that theirs are equal.
         slow_momentum: Whether to also spread each update over many steps (see `rescaling.slow_momentum`).
         damp_gradients: Whether `rescale_updates` damps the gradients' leading directions (see `rescaling.damping`).
         fp16_gradients: Whether SSGD all-reduces its gradients in float16.
+        scale_clipping: Whether a limit of the norm refers to the mean gradient of all learners (see `clip_factor`).
     """
 
     topology: Topology | None = None
@@ -80,11 +80,12 @@ class Settings:
     outer: Outer | None = None
     ahead: bool = True
     power_sgd_rank: int = 0
-    rescale_updates: bool | None = False
+    rescale_updates: bool = False
     mixing: Mixing = field(default_factory=Mixing)
     slow_momentum: bool = False
     fp16_gradients: bool = False
     damp_gradients: bool = True
+    scale_clipping: bool = False
 
     @property
     def rounds_gradients(self) -> bool:
@@ -302,6 +303,11 @@ class Algorithm(ABC):
     def take_averages(self) -> None:
         """Like `settle`, but a learner of an elastic job only adds the averages that have arrived, without waiting."""
         self.settle()
+
+    @property
+    def clip_factor(self) -> float:
+        """The factor on a limit of the gradient's norm, by which this learner clips about as much as SSGD would."""
+        return 1.0
 
     def clip_gradients(self) -> None:
         """Scale the gradients in `p.grad` down to `settings.clip_norm`, if they are larger."""

@@ -1,6 +1,7 @@
 """The base class of the decentralized algorithms: each learner has its own weights, and an exchange mixes them."""
 
 import hashlib
+import math
 from abc import abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -18,6 +19,7 @@ from horovod_dpsgd import upgrade
 from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.algorithms.finite_statistics import FiniteStatistics
 from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.algorithms.rescaling import Rescaler
 from horovod_dpsgd.algorithms.rescaling.partners import AsynchronousSketches, Sketches
@@ -50,6 +52,7 @@ class Decentralized(Adaptable):
         counterparts: One rank of each learner: those that hold the same part of the weights as this one.
         part: The weights that this rank exchanges.
         exchange: Mixes `part` with that of the `counterparts`.
+        statistics: Protects BatchNorm's running statistics.
         has_updated: Whether the last step has applied its update. A learner leaves it out if one of its ranks does.
         idle_updates: How many of the next updates only build the optimizer's state, and leave the weights alone.
 
@@ -72,14 +75,39 @@ class Decentralized(Adaptable):
     ) -> None:
         if settings.topology is None:
             raise ValueError(f"{self.name} needs a topology")
-        self.replica = replica or Replica(optimizer, model, learners)
+        self._take_replica(replica or Replica(optimizer, model, learners), learners)
         if learners.rank == self.replica.rank == 0:
             horovodrun.warn_about_unused_flags()
-        self.counterparts = replace(self.replica.counterparts, while_waiting=learners.while_waiting)
         check_agreement(settings.topology, self.counterparts.size, learners)
         super().__init__(optimizer, model, learners, settings)
+        self.statistics = FiniteStatistics(model)
         self.trained_alone = TrainedAlone(can_reorder=not (self.asynchronous or settings.mixing_delay))
         self._connect(settings)
+
+    def _take_replica(self, replica: Replica, learners: Learners) -> None:
+        self.replica = replica
+        self.counterparts = replace(replica.counterparts, while_waiting=learners.while_waiting)
+
+    def replace_exchange(self, settings: Settings, replica: Replica | None = None) -> None:
+        """Continue with other settings, as a resume with them would. Collective, between steps.
+
+        Args:
+            replica: The new ranks of this learner, if they change. The algorithm's own state then starts anew.
+        """
+        state = {} if replica else self.own_state()
+        with averaging.restored(self.parameters.parameters if self.asynchronous else ()):
+            self._disconnect()  # pending averages may be those of weights that have been replaced
+        if replica:
+            self._take_replica(replica, self.learners)
+        self._connect(settings)
+        self.exchange.restart(self.step)
+        self.load_own_state(state)
+
+    def _disconnect(self) -> None:
+        """Undo `_connect`. Collective."""
+        self._close_exchange()
+        if self._sketches:
+            self._sketches.close()
 
     def _connect(self, settings: Settings) -> None:
         """Make all that depends on the topology and the compression. Collective."""
@@ -92,7 +120,7 @@ class Decentralized(Adaptable):
             self.replica.script_optimizer,
             self.model,
             self._averaged_learners,
-            is_enabled=bool(settings.rescale_updates),
+            is_enabled=settings.rescale_updates,
             step=lambda: self.step,
             may_warn=self.counterparts.rank == self.replica.rank == 0,
             is_asynchronous=self.asynchronous,
@@ -185,10 +213,9 @@ class Decentralized(Adaptable):
         is_first = self.counterparts.rank == training[0] and self.replica.rank == 0
         self.trained_alone.note_step(len(training), may_warn=is_first and not self.settings.mix_after_update)
 
-    def suggest_rescaling(self) -> None:
-        """Log a hint if the script has not chosen whether to rescale updates, and would gain by it."""
-        if self.settings.rescale_updates is None:
-            self.rescaler.suggest()
+    @property
+    def clip_factor(self) -> float:
+        return scaled_limit(self.count_learners()) if self.settings.scale_clipping else 1.0
 
     def rescaled(self, closure: Callable[[], Any] | None = None) -> AbstractContextManager[Any]:
         return self.rescaler.applied(closure)
@@ -198,6 +225,7 @@ class Decentralized(Adaptable):
 
     def _update(self, update: bool) -> None:
         """Apply the optimizer's update if `update` is true, and let the ranks of this learner agree on the result."""
+        self.statistics.keep()
         if update and self.idle_updates:
             with without_learning_rate(self.replica.script_optimizer), self.rescaled():
                 self.update()
@@ -291,6 +319,7 @@ class Decentralized(Adaptable):
     @contextmanager
     def averaged(self) -> Iterator[None]:
         self.settle()
+        self.statistics.keep()
         with averaging.averaged(self.parameters.parameters, [self.model], self.learners, self.codes_means):
             yield
 
@@ -310,6 +339,7 @@ class Decentralized(Adaptable):
         state = upgrade.algorithm_state(state)
         self._settle_exchanges()
         super().load_state_dict(state)
+        self.statistics.keep()
         self._restart_exchanges()
         self.load_own_state(state)
 
@@ -320,9 +350,7 @@ class Decentralized(Adaptable):
         self.exchange.restart(self.step)
 
     def close(self) -> None:
-        self._close_exchange()
-        if self._sketches:
-            self._sketches.close()
+        self._disconnect()
         self.masters.write_back(updated=False)
 
     def catch_up(self) -> int:
@@ -330,6 +358,11 @@ class Decentralized(Adaptable):
         return 0
 
     join = catch_up
+
+
+def scaled_limit(learners: int) -> float:
+    """Return the factor of `scale_clipping`: by how much a learner's noise exceeds that of the mean gradient."""
+    return math.sqrt(learners)
 
 
 def check_agreement(topology: Topology, size: int, learners: Learners) -> None:

@@ -51,9 +51,17 @@ class DPSGD(Decentralized):
         super().__init__(optimizer, model, learners, settings, replica)
         self.moments = MixedMoments(optimizer, self._exchange_of) if settings.mix_moments else None
         self.outer = OuterUpdate(settings.outer, self.parameters) if settings.outer else None
+
+    def _connect(self, settings: Settings) -> None:
+        super()._connect(settings)
         self._link_hint: SlowLinkHint | None = None
         if SlowLinkHint.can_help(self.exchange, settings):
             self._link_hint = SlowLinkHint(self.counterparts, shares_link=self.replica.size > 1)
+
+    def _disconnect(self) -> None:
+        super()._disconnect()
+        if self._link_hint:
+            self._link_hint.close()
 
     def make_exchange(self) -> gossip.Exchange:
         settings = self.settings
@@ -164,16 +172,10 @@ class DPSGD(Decentralized):
             self.outer.set_parameters(self.parameters)
         return keeps_weights
 
-    def replace_exchange(self, settings: Settings) -> None:
-        """Continue with another compression and topology, as a resume with them would. Collective, between steps."""
-        state = self.own_state()
+    def replace_exchange(self, settings: Settings, replica: Replica | None = None) -> None:
+        self.exchange.settle()
         self.exchange.postpone()  # closing would send one more message, which may be far too large for the link
-        self._close_exchange()
-        if self._sketches:
-            self._sketches.close()
-        self._connect(settings)
-        self.exchange.restart(self.step)
-        self.load_own_state(state)
+        super().replace_exchange(settings, replica)
 
     # Saving and resuming
 
@@ -220,7 +222,5 @@ class DPSGD(Decentralized):
 
     def close(self) -> None:
         super().close()
-        if self._link_hint:
-            self._link_hint.close()
         if self.moments:
             self.moments.exchange.close()

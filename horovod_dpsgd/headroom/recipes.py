@@ -3,9 +3,7 @@
 import json
 import shlex
 import shutil
-from argparse import ArgumentParser
 from collections.abc import Sequence
-from pathlib import Path
 
 from horovod_dpsgd import mixing
 from horovod_dpsgd.errors import UserError
@@ -29,12 +27,10 @@ NO_MIXING = [  # SSGD refuses other values
 OPTIONS = {"lr": ("--lr",), "batch": ("--lr", "RATE", "--batch-size"), "warmup": ("--warmup",)}  # to print, by --over
 FACTS = ("task", "model", "data", "learners", "global_batch", "lr", "chance_loss", "versions", "hosts", "git")
 PILOT = "pilot"
-RESCALE = "rescale_updates"
 
 
 class RecipeRuns(ShortRuns):
     has_recipe = True
-    _rescales = False  # whether DPSGD's runs add rescale_updates to the recipe
     _own_model: Sequence[str] = ()  # the arguments that name the model's file again
 
     def dry_run(self) -> list[str]:
@@ -55,7 +51,6 @@ class RecipeRuns(ShortRuns):
         model = pilot.result["model"]
         if is_model_file(model):
             self._own_model = [f"--set=model={json.dumps(model)}"]
-        self._rescales = base.config["optimizer"] != "sgd" and not base.config[RESCALE] and not self._has_chosen()
         self.steps = options.steps or base.warmup + AFTER_WARMUP
         if self.steps <= base.warmup:
             raise UserError(f"--steps {self.steps}: the warm-up alone takes {base.warmup}")
@@ -65,18 +60,6 @@ class RecipeRuns(ShortRuns):
         self.seeds = [base.config["seed"] + number for number in range(options.seeds)]
         self.facts = {key: pilot.result[key] for key in FACTS} | {"warmup": base.warmup}
 
-    def _has_chosen(self) -> bool:
-        """Return whether the arguments or their recipe set rescale_updates, or earlier runs were made without it."""
-        arguments = self.options.arguments
-        folder = Path(self.options.script).parent
-        parser = ArgumentParser(add_help=False, allow_abbrev=False)
-        parser.add_argument("--recipe", default="")
-        name = parser.parse_known_args(arguments)[0].recipe
-        files = (Path(name), folder / f"{name}.yaml", folder / "recipes" / f"{name}.yaml")
-        texts = [*arguments, *(file.read_text(errors="replace") for file in files if file.is_file())]
-        earlier = (file.read_text() for file in self.options.output.glob(f"dpsgd-*/{CONFIG}"))
-        return any(RESCALE in text for text in texts) or any(f"{RESCALE}: true" not in text for text in earlier)
-
     def name(self, algo: str, rung: int, seed: int) -> str:
         return f"{algo}-{self.options.over}{self.values[rung]:.10g}-seed{seed}"
 
@@ -85,18 +68,13 @@ class RecipeRuns(ShortRuns):
         return of_recipe(self._run(name, self.command(name, algo, self.ladder[rung].argv, seed, self.steps)))
 
     def remarks(self) -> list[str]:
-        remarks = ["The runs hold the peak learning rate. Keep a margin from a limit, or confirm it in a full run."]
-        if self._rescales:
-            remarks.append(f"The DPSGD runs used --set {RESCALE}=true. Add it to your full runs.")
-        return remarks
+        return ["The runs hold the peak learning rate. Keep a margin from a limit, or confirm it in a full run."]
 
     def command(self, name: str, algo: str, argv: Sequence[str], seed: int | str, steps: int | str) -> list[str]:
         """Return the command of a run that follows the recipe up to the peak rate, and then holds this rate."""
         recipe = ["--recipe", str(self.options.output / PILOT / CONFIG), *self._own_model, "--algo", algo]
         if algo == "ssgd":
             recipe += NO_MIXING
-        elif self._rescales:
-            recipe.append(f"--set={RESCALE}=true")
         return self._bare(name, *recipe, *argv, "--seed", str(seed), "--max-steps", str(steps), *HOLD_PEAK_LR)
 
     def _pilot(self) -> list[str]:

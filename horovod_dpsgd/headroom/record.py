@@ -23,7 +23,7 @@ class Record:
 
     def __init__(self, spec: TrialSpec) -> None:
         self._spec = spec
-        self.facts = {"joins": False, "rescaled": False}
+        self.facts = {"joins": False}
         self.losses: list[Tensor | None] = []  # reading a number would wait for the GPU in every step
         self.rates: list[float] = []  # the script's own
         self._ends: list[float] = []

@@ -87,10 +87,7 @@ class ScriptRuns(ShortRuns):
         if not self.is_speed_comparable:
             remarks.append("SSGD's gradients were sent after the backward pass: under DDP it would be faster.")
         if self._first.get("adopted"):
-            line = LINE.replace(", rescale_updates=True", "") if self._first.get("refuses_rescaling") else LINE
-            remarks.append(f"To train with DPSGD, your script needs this line (docs/ddp.md):\n  {line}")
-        elif self._first.get("rescaled"):
-            remarks.append("The DPSGD runs used rescale_updates=True. Add it to your script's options for DPSGD.")
+            remarks.append(f"To train with DPSGD, your script needs this line (docs/ddp.md):\n  {LINE}")
         return [*remarks, f"To be sure, compare full runs of both:\n  {ALGO}=ssgd {command}\n  {command}"]
 
     def _spec(self, algo: str, steps: int, scale: float, seed: int, folder: str) -> TrialSpec:
@@ -110,11 +107,10 @@ class ScriptRuns(ShortRuns):
         options = self.options
         is_first = (algo, rung, seed) == PILOT_RUN
         is_uneven = is_first or self._first["joins"]
-        rescales = is_first or self._first.get("rescaled", False)  # a search that is resumed stays as it began
         began = (options.output / REQUEST).stat().st_mtime
         with undo.afterwards(options.output), tempfile.TemporaryDirectory(dir=options.output.absolute()) as folder:
             spec = self._spec(algo, self.steps, options.factor**rung, seed, folder)
-            spec = replace(spec, is_uneven=is_uneven, search_began=began, rescales=rescales)
+            spec = replace(spec, is_uneven=is_uneven, search_began=began)
             variables = {ALGO: algo, TRIAL: str(spec)}  # the launcher's command may name them, as in `mpirun -x`
             status, log = self._start(self.name(algo, rung, seed), self._command(spec), **variables)
             reports = spec.reports()

@@ -11,7 +11,7 @@ from horovod_dpsgd.system.processes import TRIAL_VARIABLE
 # Environment variables
 ALGO = "DPSGD_ALGO"
 TRIAL = TRIAL_VARIABLE
-LINE = "optimizer = horovod_dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=True)"
+LINE = "optimizer = horovod_dpsgd.DecentralizedOptimizer(optimizer, model)"
 ADD_LINE = f"Add `import horovod_dpsgd`, and `{LINE}` after the optimizer is made (docs/ddp.md)"
 NO_STEP = f"no optimizer has trained a model under DistributedDataParallel. {ADD_LINE}"
 
@@ -28,8 +28,6 @@ class TrialSpec:
         is_uneven: Whether learners may call `join()` in these steps.
         search_began: A timestamp; older files belong to the user.
         on_import: The function to call when the package is imported, for a trial that `runner` does not start.
-        rescales: Whether to pass rescale_updates=True, unless the script has chosen or its optimizer does not support
-            it.
     """
 
     script: str
@@ -41,7 +39,6 @@ class TrialSpec:
     is_uneven: bool = True
     search_began: float = 0.0
     on_import: str = ""
-    rescales: bool = True
 
     def __str__(self) -> str:
         return json.dumps(asdict(self))

@@ -11,7 +11,6 @@ ranks and without `GradScaler`'s factor. Under DPSGD, each learner uses its own 
 from __future__ import annotations
 
 import atexit
-import inspect
 import json
 import os
 import re
@@ -29,7 +28,6 @@ import torch
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from horovod_dpsgd.algorithms.rescaling.optimizers import OptimizerTraits, Rule
 from horovod_dpsgd.algorithms.ssgd import SSGD
 from horovod_dpsgd.headroom.adoption import AdoptedOptimizer, trained_by
 from horovod_dpsgd.headroom.patches import Call, LossRecorder, around, before_saving, reorder_data
@@ -37,7 +35,6 @@ from horovod_dpsgd.headroom.record import Record
 from horovod_dpsgd.headroom.spec import ADD_LINE, ALGO, NO_STEP, TRIAL, TrialSpec
 from horovod_dpsgd.headroom.undo import Journal
 from horovod_dpsgd.job.connecting import connect
-from horovod_dpsgd.pytorch.combined import CombinedOptimizer
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
@@ -151,11 +148,7 @@ class Trial:
             for adopted in self._adopted:  # the script started with plain DDP, and now wraps its optimizer itself
                 adopted.close()
         self._idle_since = None  # trial steps of the optimizer may take a while
-        call = inspect.signature(wrap).bind(optimizer, *args, **named)
-        if self._spec.rescales and call.arguments.get("rescale_updates") is None:
-            call.arguments["rescale_updates"] = rescales = self._gains_by_rescaling(call.arguments["optimizer"])
-            self.record.facts["rescaled"] |= rescales
-        wrap(*call.args, **call.kwargs)
+        wrap(optimizer, *args, **named)
         self.record.learners = replace(
             connect().without_timeout(), while_waiting=optimizer.algorithm.learners.while_waiting
         )
@@ -166,17 +159,6 @@ class Trial:
         self._optimizers.append(weakref.ref(optimizer))
         # Steps in join() and steps with an overflow have no update, and so no hook
         around(optimizer.participant, "end_step", partial(self._end_step, self._optimizers[-1]))
-
-    def _gains_by_rescaling(self, optimizer: object) -> bool:
-        if isinstance(optimizer, list | tuple):
-            optimizer = CombinedOptimizer(optimizer)
-        if self._spec.algo != "dpsgd" or not isinstance(optimizer, Optimizer):
-            return False
-        try:
-            return any(p.rule is not Rule.LINEAR for p in OptimizerTraits(optimizer, may_warn=False).parameters)
-        except ValueError:  # it chooses its own step size, and is tried as it is
-            self.record.facts["refuses_rescaling"] = True
-            return False
 
     def _refuse(self, reason: str) -> NoReturn:
         self._spec.report("refusal", reason)

@@ -2,7 +2,7 @@
 
     from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
 
-    trainer = Trainer(strategy=DecentralizedStrategy(rescale_updates=True))
+    trainer = Trainer(strategy=DecentralizedStrategy())
 
 As always with Lightning, the data is divided among the learners, and each disk gets the checkpoints.
 
@@ -33,6 +33,7 @@ from horovod_dpsgd.integrations.resuming import load_own
 from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.pytorch import scaler
+from horovod_dpsgd.script import choice
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.warnings import log
@@ -154,6 +155,7 @@ class DecentralizedStrategy(DDPStrategy):
         if self.mean.optimizers:
             return
         assert self.lightning_module is not None  # it has created its optimizers
+        choice.of_frameworks.add(self.lightning_module)
         for optimizer in self.optimizers:
             plain = optimizer.optimizer if isinstance(optimizer, DecentralizedOptimizer) else optimizer
             wrapped = DecentralizedOptimizer(plain, self.lightning_module, **self.options)

@@ -5,15 +5,12 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 
 from torch import nn
 
-from horovod_dpsgd.algorithms.averaging import average_, averaged, restored
+from horovod_dpsgd.algorithms.averaging import averaged, restored
 from horovod_dpsgd.integrations import hook_changes
 from horovod_dpsgd.job.connecting import connect_any
-from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.mean import Weights, modules_and_tensors
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
-from horovod_dpsgd.script.state.state_sync import start_from_mean
-from horovod_dpsgd.system import processes
 
 
 class Mean:
@@ -158,14 +155,5 @@ class Mean:
         self.turn_off()
         self.leave_training_weights()
         for optimizer in self.optimizers:
-            algorithm = optimizer.algorithm
             optimizer.close()
-            if processes.is_elastic():  # an elastic job cannot gather checksums to find the tensors that differ
-                average_(list(algorithm.exchanged()), algorithm.learners, is_coded=algorithm.codes_means)
-                average_(running_statistics(algorithm.model), algorithm.learners)
-                continue
-            start_from_mean(algorithm.model, algorithm.learners, algorithm.codes_means)
-            of_model = set(algorithm.model.parameters())  # the optimizer may also train a loss function
-            beside_model = [p for p in algorithm.exchanged() if p not in of_model]
-            average_(beside_model, algorithm.learners, is_coded=algorithm.codes_means)
         self.optimizers.clear()

@@ -36,7 +36,7 @@ def load_own(
         loaded = state_sync.loaded
         saved = state.get(DECENTRALIZED, {})
         # A file of another step is left from an earlier checkpoint of the same name
-        is_own = saved.get("saved_by") == loaded.name and saved["step"] == loaded.step
+        is_own = state_sync.saver_of(saved) == loaded.name and saved["step"] == loaded.step
         answer = (is_own or loaded.saved_by == loaded.name, loaded.saved_by)
         has_own, saved_by = zip(*(ranks.gather(answer, "resuming") if ranks else [answer]), strict=True)
         if not all(has_own):
@@ -47,3 +47,5 @@ def load_own(
                 log.warning("warning: this checkpoint came from another host, so all resume from one learner's state")
         elif is_own:
             optimizer.load_state_dict(state)
+        if ranks:  # before the first backward pass, which the ranks of a learner may share
+            optimizer.participant.take_loaded_options()

@@ -4,7 +4,7 @@
 
     from horovod_dpsgd.integrations.transformers import decentralized
 
-    DecentralizedTrainer = decentralized(Trainer, rescale_updates=True)
+    DecentralizedTrainer = decentralized(Trainer)
     trainer = DecentralizedTrainer(model=model, args=TrainingArguments(...), train_dataset=data)
 
 As always with Trainer, the data is divided among the learners, and each disk gets the checkpoints.

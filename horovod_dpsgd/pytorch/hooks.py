@@ -36,12 +36,13 @@ def after_gradient(parameter: torch.Tensor, call: Callable[[torch.Tensor], None]
     return handle
 
 
-def after_state_dict(model: nn.Module, taken: Callable[[], None], pickled: Callable[[], None]) -> RemovableHandle:
-    """Call `taken` whenever the model's state dict is made, and `pickled` when `torch.save` writes that dict."""
+def after_state_dict(
+    model: nn.Module, taken: Callable[[dict[str, Any]], bool], pickled: Callable[[], None]
+) -> RemovableHandle:
+    """Call `taken` with each state dict of the model. If it returns True, call `pickled` when that dict is saved."""
 
     def mark(state: dict[str, Any], prefix: str, metadata: dict[str, Any]) -> None:
-        taken()
-        if hasattr(state, "_metadata"):  # a dictionary that the caller has given has none
+        if taken(state) and hasattr(state, "_metadata"):  # a dictionary that the caller has given has none
             state._metadata[prefix[:-1]] = _Metadata(metadata, pickled)
 
     _leave_out_of_copies(private(model, "_state_dict_hooks", PURPOSE))

@@ -46,8 +46,8 @@ def is_in_use() -> bool:
 def translate_compression(compression: Any) -> Any:
     """Return this library's equivalent of a member of `hvd.Compression`. Other values are returned unchanged."""
     hvd = _imported()
-    if hvd and compression is hvd.Compression.none:
-        return "none"
+    if hvd and compression is hvd.Compression.none:  # Horovod's default, which scripts pass without choosing it
+        return None
     if hvd and compression is hvd.Compression.fp16:
         return "bfloat16"
     return compression

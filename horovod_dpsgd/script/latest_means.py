@@ -2,7 +2,7 @@
 
 import time
 
-from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.script.observer import StepObserver
 
 INTERVAL = 0.5  # seconds between two announcements of a name
@@ -12,9 +12,13 @@ MESSAGE = {"name": str, "value": float}
 class LatestMeans(StepObserver):
     """See `DecentralizedOptimizer.latest_mean`. Creating and closing one is collective."""
 
-    def __init__(self, learners: Learners) -> None:
-        self._learners = learners
-        self._mailbox = learners.mailbox("latest", MESSAGE)
+    def __init__(self, algorithm: Adaptable) -> None:
+        self._algorithm = algorithm
+        self._open()
+
+    def _open(self) -> None:
+        self._learners = self._algorithm.replica.counterparts
+        self._mailbox = self._learners.mailbox("latest", MESSAGE)
         self._values: dict[tuple[str, int], float] = {}  # by name and learner
         self._announced_at: dict[str, float] = {}
 
@@ -27,6 +31,11 @@ class LatestMeans(StepObserver):
             self._values[message["name"], rank] = message["value"]
         values = [value, *(self._values[name, rank] for rank in others if (name, rank) in self._values)]
         return sum(values) / len(values)
+
+    def note_new_options(self) -> None:
+        if self._algorithm.replica.counterparts is not self._learners:
+            self.close()
+            self._open()
 
     def close(self) -> None:
         self._mailbox.close()

@@ -1,4 +1,4 @@
-"""Close the optimizers that a script does not close itself.
+"""Close an optimizer, also one that a script does not close itself.
 
 Leaving the exchange is collective, so a participant outlives a `DecentralizedOptimizer` that the script has dropped. It
 leaves when all learners create their next optimizer, or at exit.
@@ -8,12 +8,17 @@ import os
 
 from torch import nn
 
+from horovod_dpsgd.algorithms.averaging import average_
 from horovod_dpsgd.algorithms.decentralized import Decentralized
+from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.groups.find import TORCHRUN
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.script.step.participant import of_model, open_in
+from horovod_dpsgd.parameters import running_statistics
+from horovod_dpsgd.pytorch import ddp
+from horovod_dpsgd.script.state import state_sync
+from horovod_dpsgd.script.step.participant import Participant, of_model, open_in
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system.processes import is_elastic
 
@@ -33,6 +38,38 @@ def before_new_optimizer(job: Learners, model: nn.Module) -> None:
     for participant, *dropped in zip(participants, *everyone, strict=True):
         if all(dropped):
             participant.leave()
+
+
+def close(participant: Participant) -> None:
+    """Leave the exchange, and give the model the mean of the learners. Collective."""
+    algorithm = participant.algorithm
+    has_ended = participant.job.has_ended
+    if not has_ended:
+        participant.discard_gradients(is_last=True)
+    participant.leave()
+    is_last = not participant.of_model()
+    if isinstance(algorithm, Decentralized) and participant.state_sync.weights_may_differ and not has_ended:
+        _keep_mean(algorithm, with_whole_model=is_last)
+    state_sync.note_closed(algorithm.model)
+    if is_last:  # so DDP averages gradients again
+        ddp.synchronize(participant.usage.outermost)
+
+
+def _keep_mean(algorithm: Decentralized, with_whole_model: bool) -> None:
+    """Average the optimizer's parameters. The rest of the model may belong to another that is still open."""
+    model = algorithm.model
+    learners = algorithm.learners
+    algorithm.replica.refresh()
+    algorithm.statistics.keep()
+    with learners.inside("close()"):
+        if is_elastic():  # it cannot gather checksums to find the tensors that differ
+            average_(list(algorithm.exchanged()), learners, is_coded=algorithm.codes_means)
+            average_(running_statistics(model), learners)
+            return
+        own = rank_local.find(model, learners)
+        rest = [t for t in state_sync.learnt(model) if with_whole_model and id(t) not in own]
+        tensors = {id(t): t for t in (*rest, *algorithm.exchanged())}
+        state_sync.average_differing(model, list(tensors.values()), learners, algorithm.codes_means)
 
 
 def close_at_exit(job: Group) -> None:

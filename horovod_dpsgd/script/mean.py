@@ -8,6 +8,7 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms import averaging
+from horovod_dpsgd.algorithms.decentralized import Decentralized
 from horovod_dpsgd.algorithms.learner import rank_local
 from horovod_dpsgd.algorithms.moving import moving_averages
 from horovod_dpsgd.pytorch.state import wait_for_staging
@@ -37,6 +38,8 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
             if not participant.is_closed:
                 participant.sync_initial_state()
                 algorithm.settle()
+                if isinstance(algorithm, Decentralized):
+                    algorithm.statistics.keep()
                 for other in together:
                     for buffers in other.usage.buffer_broadcasts:
                         buffers.broadcast()

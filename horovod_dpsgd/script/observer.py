@@ -7,6 +7,9 @@ class StepObserver:
     def note_new_exchange(self) -> None:
         """Called before the first step, and whenever the algorithm has taken other parameters."""
 
+    def note_new_options(self) -> None:
+        """Called on all learners at once, when the algorithm has another topology, compression or other ranks."""
+
     def begin_step(self) -> None:
         """Called when `step()` begins, also if it only averages."""
 
@@ -25,5 +28,8 @@ class StepObserver:
     def finish(self) -> None:
         """Called after the last step, also if the script ends without `close()`. It must not wait for others."""
 
+    def end(self) -> None:
+        """Called last, also if the script ends without `close()`. It must not wait for others."""
+
     def close(self) -> None:
-        """Called on all learners at once."""
+        """Called on all learners at once, before `end`."""

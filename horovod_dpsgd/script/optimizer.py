@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -15,8 +15,8 @@ import torch
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from horovod_dpsgd import topology, upgrade
-from horovod_dpsgd.algorithms import Settings, averaging
+from horovod_dpsgd import upgrade
+from horovod_dpsgd.algorithms import averaging
 from horovod_dpsgd.algorithms.adaptable import Adaptable, is_of_pytorch
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.algorithms.learner import rank_local
@@ -27,7 +27,7 @@ from horovod_dpsgd.job import connecting, subgroups
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.job.signals import Minutes
 from horovod_dpsgd.mixing import Compression, Mixing, refusal
-from horovod_dpsgd.pytorch import ddp, devices, never_compiled, process_groups, scaler
+from horovod_dpsgd.pytorch import devices, never_compiled, process_groups, scaler
 from horovod_dpsgd.pytorch.combined import CombinedOptimizer, members_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import choice, horovod_compat, lifetime, mean
@@ -39,10 +39,11 @@ from horovod_dpsgd.script.elastic.script_check import ElasticScriptCheck
 from horovod_dpsgd.script.epochs import Epochs, Intervals
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state import state_sync
-from horovod_dpsgd.script.step.participant import Participant, answer_peers
+from horovod_dpsgd.script.step.participant import Participant, answer_peers, of_model
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.script.wrapper import Wrapper, unless_wrapped_has_it
 from horovod_dpsgd.system import processes
+from horovod_dpsgd.topology import AUTO, Topology
 
 if TYPE_CHECKING:
     from torch.distributed.device_mesh import DeviceMesh
@@ -51,11 +52,14 @@ if TYPE_CHECKING:
 class DecentralizedOptimizer(Wrapper):
     """Wrap an optimizer so that `step()` averages the weights with a partner, and then applies the local update.
 
-    All learners start from the weights, buffers and optimizer state that rank 0 has at the first step. If the model was
-    trained before by a wrapper that is now closed, they start from the learners' mean instead. From then on their
-    weights differ, so evaluate and save inside `averaged()`. Attributes that this class does not define are forwarded
-    to the wrapped optimizer. With `DPSGD_ALGO=ssgd` in rank 0's environment, gradients are averaged instead of weights,
-    as under DDP.
+    It needs no further arguments. Those that default to `None` are chosen for the job (see docs/hosts.md), or are taken
+    from a loaded state, and rank 0 prints them. For plain eq. 2 of the paper, pass `topology="matching",
+    rescale_updates=False, scale_clipping=False`.
+
+    All learners start from the weights, buffers and optimizer state that rank 0 has at the first step. From then on
+    their weights differ, so evaluate and save inside `averaged()`. Attributes that this class does not define are
+    forwarded to the wrapped optimizer. With `DPSGD_ALGO=ssgd` in rank 0's environment, gradients are averaged instead
+    of weights, as under DDP.
 
     The constructor and `step()` are collective: every rank must call them, in the same order.
 
@@ -67,16 +71,15 @@ class DecentralizedOptimizer(Wrapper):
             which `step()` then steps in turn. Only their parameters are exchanged.
         model: The model, with or without `DistributedDataParallel`, and already on its device.
         topology: Who averages with whom: `"matching"` (one random partner per step), `"ring"`, `"random-ring"`,
-            `"exponential"`, `"doubling"`, `"complete"`, `"hierarchical"`, or a `Topology`. `"auto"` is `"hierarchical"`
-            with `compression=4` for a million weights or more on several hosts with several learners each. Otherwise,
-            or if another argument rules that out, it is `"matching"`.
+            `"exponential"`, `"doubling"`, `"complete"`, `"hierarchical"`, or a `Topology`. If you name one, neither
+            `compression` nor `ranks_per_learner` is chosen for you. `"auto"` is the same as `None`.
         seed: The seed of a random topology. It must be the same on all learners.
         stall_timeout: Abort the job if a learner waits this many seconds for another (default: 300). 0 waits forever.
         compression: A number N, such as 64, makes each exchange send at most 1/N of the weights' float32 size. With
-            `"bfloat16"`, all weights are sent, rounded. With `"auto"`, which needs `asynchronous`, each pair sends what
-            its link carries in about a step. The topology `"hierarchical"` takes `"none"` or a number N: the learners
-            of a host average all weights, and hosts exchange 1/N of them. `hvd.Compression.fp16` stands for
-            `"bfloat16"`, and `hvd.Compression.none` for `"none"`.
+            `"bfloat16"`, all weights are sent, rounded, and with `"none"` exactly. `"auto"` measures the link, and
+            sends what it carries in about a step. With the topology `"hierarchical"`, the learners of a host average
+            all weights, and hosts exchange 1/N of them. `hvd.Compression.fp16` stands for `"bfloat16"`, and
+            `hvd.Compression.none` for `None`.
         local_steps: The number of steps per exchange. Nothing is sent in between.
         mixing_strength: The fraction of the way that the weights move to the average, or a function of the step.
         mix_after_update: Update first and average afterwards. The exchange then does not overlap with the computation.
@@ -90,19 +93,22 @@ class DecentralizedOptimizer(Wrapper):
         mixing_delay: Send the weights this many steps before they are averaged. It must be less than `local_steps`.
         rescale_updates: Give Adam and similar optimizers the step size that they have under DDP, and estimate Adam's
             second moment from as many samples as under DDP. It has no effect on SGD. Start from your betas, and see
-            docs/choosing.md for the learning rate. `None` is like `False`, but logs a hint if `True` would help.
+            docs/choosing.md for the learning rate. By default it is on, if it supports the optimizer.
         ranks_per_learner: The number of ranks that form one learner, or `"host"` for all ranks of a host. They average
-            their gradients as under DDP, and together send one copy of the weights per exchange. `None` is like 1, but
-            logs a hint if other options would send less between hosts. In an elastic job the command's
-            `--ranks-per-learner` decides.
+            their gradients as under DDP, and together send one copy of the weights per exchange. In an elastic job
+            the command's `--ranks-per-learner` decides.
         local_checkpoints: Let each learner save its own state in the periodic checkpoints of `checkpointing`, Trainer
             and accelerate. No weights are sent, so nobody waits for a slow link. The final model is still the mean.
         slow_momentum: Spread most of each update over many steps, so that learners drift apart less. It helps runs of
-            a thousand steps or more, and harms short ones. It needs `rescale_updates=True`, PyTorch's Adam or AdamW,
+            a thousand steps or more, and harms short ones. It needs `rescale_updates`, PyTorch's Adam or AdamW,
             and two more bytes of memory for each weight.
         damp_gradients: With `rescale_updates`, let `step()` first damp each matrix's `grad` along the directions in
             which a learner's noise harms most. Pass `False` if the optimizer must get the gradients untouched, as for
             a matrix that has to stay symmetric, or whose weights share a codebook.
+        scale_clipping: Multiply the `max_norm` of `torch.nn.utils.clip_grad_norm_` by the square root of the number of
+            learners, whose own gradients are that much noisier than DDP's. By default it is on.
+        strict: Raise an error if the learners' learning rates come apart, or if the loss compares features that were
+            gathered from other learners. With `False` these only get a warning.
         own_parameters: The model's parameters that each rank trains for itself, such as `model.users.parameters()`.
             They are never broadcast or averaged, and all others are shared. With `None`, a script for Horovod or DDP
             keeps those that only a plain optimizer holds.
@@ -126,10 +132,10 @@ class DecentralizedOptimizer(Wrapper):
         self,
         optimizer: torch.optim.Optimizer | Sequence[torch.optim.Optimizer],
         model: nn.Module,
-        topology: str | topology.Topology = "matching",
+        topology: str | Topology | None = None,
         seed: int = 0,
         stall_timeout: float = STALL_TIMEOUT,
-        compression: Compression | type = "none",
+        compression: Compression | type | None = None,
         local_steps: int = 1,
         mixing_strength: float | Callable[[int], float] = 1.0,
         mix_after_update: bool = False,
@@ -144,6 +150,8 @@ class DecentralizedOptimizer(Wrapper):
         slow_momentum: bool = False,
         *,
         damp_gradients: bool = True,
+        scale_clipping: bool | None = None,
+        strict: bool = True,
         own_parameters: Iterable[torch.Tensor] | None = None,
         named_parameters: Iterable[tuple[str, torch.Tensor]] | None = None,
         backward_passes_per_step: int = 1,
@@ -157,8 +165,9 @@ class DecentralizedOptimizer(Wrapper):
         # Check the options before connecting, which waits for all other ranks.
         horovod_compat.check_reduction(op, process_set)
         horovod_compat.check_size(processes.environment_size())  # ranks outside Horovod's group may never connect
+        own_compression = horovod_compat.translate_compression(compression)
         mixing = Mixing(
-            horovod_compat.translate_compression(compression),
+            "none" if own_compression is None else own_compression,
             local_steps,
             mixing_strength,
             mixing_delay,
@@ -171,17 +180,16 @@ class DecentralizedOptimizer(Wrapper):
             elastic_run.check_ranks(ranks_per_learner)
             ranks_per_learner = None
             mesh = None
-        topology_name = str(getattr(topology, "name", topology))
+        topology_name = str(getattr(topology, "name", topology or AUTO))
         has_mesh = mesh is not None
         why_refused = partial(
             refusal, mixing, topology_name, asynchronous, mesh=has_mesh, ranks_per_learner=ranks_per_learner
         )
-        rescaling: dict[str, Any] = {
-            "rescale_updates": rescale_updates,
-            "slow_momentum": slow_momentum,
-            "damp_gradients": damp_gradients,
-        }
-        _check_options(why_refused, rescaling)
+        switches = {"slow_momentum": slow_momentum, "damp_gradients": damp_gradients}
+        open_switches = {"rescale_updates": rescale_updates, "scale_clipping": scale_clipping}
+        _check_options(why_refused, switches | open_switches | {"strict": strict})
+        named = open_switches | ({"rescale_updates": True} if slow_momentum else {})
+        named = _given(named, topology=None if topology_name == AUTO else topology_name, compression=own_compression)
 
         job = replace(connecting.connect_any(), stall_timeout=stall_timeout)
         horovod_compat.check_job(job)
@@ -197,21 +205,22 @@ class DecentralizedOptimizer(Wrapper):
         # Agree with the other ranks on the algorithm, on who forms a learner, and on the weights to start from.
         with job.inside("DecentralizedOptimizer()"):
             kind = _choose_algorithm(job, asynchronous)
-            members = choice.choose_members(job, job.fixed_group.size if is_elastic else ranks_per_learner)
-            replica = _make_replica(optimizer, model, job, kind, members, is_sharded, mesh)
+            members = choice.choose_members(job, ranks_per_learner)
+            named = _given(named, ranks_per_learner=ranks_per_learner and len(members[0]))
+            own_topology = topology if isinstance(topology, Topology) else None
+            chosen = choice.Choice(job, kind, named, mixing, own_topology, seed, switches)
             passes = backward_passes_per_step or 1
             if horovod_compat.is_in_use() or passes > 1:
-                replica.set_passes_per_step(passes)
+                chosen.passes_per_step = passes
+            replica = _make_replica(optimizer, model, chosen, is_sharded, mesh)
             if not (is_elastic or is_sharded):
                 rank_local.register(optimizer, replica.model, _left_alone(model), job)
             lifetime.before_new_optimizer(job, replica.model)
-            graph, mixing = choice.choose_topology(topology, mixing, replica, seed, asynchronous)
-            settings = Settings.of(graph, mixing, ahead=False, **rescaling)
-            self.algorithm = _join_exchange(replica, job, settings, kind)
+            self.algorithm = _join_exchange(replica, chosen)
             if not is_elastic:
-                choice.advise_on_traffic(self.algorithm, may_suggest_auto=ranks_per_learner is None)
+                choice.advise_on_network(self.algorithm)
             # It comes last, because it takes every later collective call for one of the script's.
-            self.participant = Participant(self.algorithm, model, job.group, job.size, replica)
+            self.participant = Participant(self.algorithm, model, chosen, strict)
 
         self._run = _make_run(self.participant, job, asynchronous)
         self._run.local_checkpoints = local_checkpoints and kind != "ssgd"
@@ -238,7 +247,7 @@ class DecentralizedOptimizer(Wrapper):
         if not getattr(self, "state", None) and is_called_by_dcp():
             # torch.distributed.checkpoint steps a new optimizer only to make it create its state.
             return self.optimizer.step()
-        with self._inside("step()"):
+        with self._inside("step()"), self.participant.report.timing():
             if devices.is_capturing():
                 raise RuntimeError("step() cannot be captured in a CUDA graph: capture only forward and backward")
             self._step(partial(self.optimizer.step, *args, **kwargs))
@@ -525,16 +534,9 @@ class DecentralizedOptimizer(Wrapper):
             return averaging.consensus_distance(self.algorithm, self.participant.replica.is_sharded)
 
     def close(self) -> None:
-        """Stop averaging and free the buffers. The model keeps this learner's weights. Collective; runs at exit."""
-        participant = self.participant
-        if participant.is_closed:
-            return
-        if not participant.job.has_ended:
-            participant.discard_gradients(is_last=True)
-        participant.leave()
-        state_sync.note_closed(self.algorithm.model)
-        if not participant.of_model():  # this was the model's last optimizer, so DDP averages gradients again
-            ddp.synchronize(participant.usage.outermost)
+        """Stop averaging and free the buffers. The model then holds the mean of all learners. Collective."""
+        if not self.participant.is_closed:
+            lifetime.close(self.participant)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the wrapped optimizer's state, plus this learner's weights and step under the key `"decentralized"`.
@@ -581,14 +583,19 @@ class DecentralizedOptimizer(Wrapper):
         return self.algorithm.learners.inside(call)
 
 
-def _check_options(why_refused: Callable[..., str | None], rescaling: dict[str, Any]) -> None:
+def _check_options(why_refused: Callable[..., str | None], switches: Mapping[str, object]) -> None:
     """Raise ValueError unless the options work together."""
-    reason = why_refused(rescale_updates=rescaling["rescale_updates"], slow_momentum=rescaling["slow_momentum"])
+    reason = why_refused(rescale_updates=switches["rescale_updates"], slow_momentum=switches["slow_momentum"])
     if reason:
         raise ValueError(reason)
-    for name, value in rescaling.items():
+    for name, value in switches.items():
         if value not in (None, True, False):
             raise ValueError(f"{name} must be True or False, not {value!r}")
+
+
+def _given(options: Mapping[str, Any], **more: Any) -> dict[str, Any]:
+    """Return the options that are not None."""
+    return {name: value for name, value in {**options, **more}.items() if value is not None}
 
 
 def _check_elastic_options(why_refused: Callable[..., str | None]) -> None:
@@ -623,24 +630,22 @@ def _choose_algorithm(job: Learners, asynchronous: bool) -> str:
 
 
 def _make_replica(
-    optimizer: torch.optim.Optimizer,
-    model: nn.Module,
-    job: Learners,
-    kind: str,
-    members: list[list[int]],
-    is_sharded: bool,
-    mesh: DeviceMesh | None,
+    optimizer: torch.optim.Optimizer, model: nn.Module, chosen: choice.Choice, is_sharded: bool, mesh: DeviceMesh | None
 ) -> Replica:
-    """Return this learner's ranks: several with a shard each, several with equal weights, or one. Collective."""
+    """Make the choice, and return this learner's ranks: with a shard each, or with equal weights. Collective."""
     module = model.module if isinstance(model, DistributedDataParallel) else model
     if is_sharded or mesh is not None:
         from horovod_dpsgd.script.state.sharded import Sharded  # loads much of PyTorch
 
-        return Sharded.of_script(optimizer, module, job, mesh)
-    if kind == "ssgd" or len(members) == job.size:
-        return Replica(optimizer, module, job)
-    replica = Replicated(optimizer, module, job, members)
-    warn_if_merged(replica, model)
+        sharded = Sharded.of_script(optimizer, module, chosen.job, mesh)
+        chosen.make(optimizer, model, sharded, ranks=1)
+        return sharded
+
+    others = [other for other in of_model(module, chosen.job.group) if other.run()]
+    chosen.make(optimizer, model, None, ranks=others[0].replica.size if others else 0)
+    replica = chosen.replica(optimizer, module)
+    if isinstance(replica, Replicated):
+        warn_if_merged(replica, model)
     return replica
 
 
@@ -667,12 +672,12 @@ def _takes_set_to_none(zero_grad: Callable[..., None]) -> bool:
     return bool(inspect.signature(zero_grad).parameters)
 
 
-def _join_exchange(replica: Replica, job: Learners, settings: Settings, kind: str) -> Adaptable:
+def _join_exchange(replica: Replica, chosen: choice.Choice) -> Adaptable:
     """Bring the learners to a common state, and connect them. Collective."""
-    learners = replace(replica.learners, while_waiting=partial(answer_peers, job.group))
+    learners = replace(replica.learners, while_waiting=partial(answer_peers, chosen.job.group))
     with learners.inside("DecentralizedOptimizer()"):
         was_trained = state_sync.start_from_mean(replica.model, learners.fixed_group)
-        algorithm = choice.make_algorithm(replica, learners, settings, kind)
+        algorithm = chosen.make_algorithm(replica, learners)
         if not was_trained:
             state_sync.broadcast_state(algorithm)
         return algorithm

@@ -15,6 +15,7 @@ from typing import Any
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from horovod_dpsgd.algorithms.base import copy_state, map_state
+from horovod_dpsgd.algorithms.learner.replica import Replica
 from horovod_dpsgd.job.elastic.state import check_packable, pack, unpack
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Asked, DeferredSignals, Rounds
@@ -68,7 +69,6 @@ class TrainingRun:
     def __init__(self, participant: Participant, everyone: Learners) -> None:
         self.participant = participant
         self.algorithm = participant.algorithm
-        self.replica = participant.replica
         self.everyone = everyone
         self.progress = participant.state_sync.progress
         self.registered: list[Any] = []
@@ -82,9 +82,13 @@ class TrainingRun:
         self._has_jumped = True  # whether the step was set, by a load or a join, instead of incremented
         self._created_at = time.monotonic()
         self._saving_seconds = 0.0
-        self.latest_means = LatestMeans(self.replica.counterparts)
+        self.latest_means = LatestMeans(self.algorithm)
         participant.observers.append(self.latest_means)
         participant.run = weakref.ref(self)
+
+    @property
+    def replica(self) -> Replica:
+        return self.algorithm.replica
 
     @property
     def step(self) -> int:
@@ -179,8 +183,10 @@ class TrainingRun:
             with_base: Whether to include a frozen base.
         """
         self.participant.usage.note_checkpoint()
-        state = self.participant.state_sync.state_dict(with_base)
+        with self.participant.usage.taking_own():
+            state = self.participant.state_sync.state_dict(with_base)
         state[DECENTRALIZED]["changes"] = self.participant.timing.state()
+        state[DECENTRALIZED]["rates_may_differ"] = self.participant.checks.partners.rates_may_differ
         return state
 
     def state_for_script(self) -> dict[str, Any]:
@@ -193,9 +199,11 @@ class TrainingRun:
 
     def load_optimizer(self, state: dict[str, Any], is_for_all: bool = False) -> None:
         self.replica.refresh()
-        self.participant.state_sync.load_state_dict(state, is_for_all)
+        with self.participant.usage.taking_own():
+            self.participant.state_sync.load_state_dict(state, is_for_all)
         self._has_jumped = True
         own = state.get(DECENTRALIZED, {})
+        self.participant.checks.partners.rates_may_differ |= own.get("rates_may_differ", False)
         if "changes" in own:
             self.participant.timing.load_state(own["changes"])
 

@@ -3,12 +3,8 @@
 The fit completes the choice, in a run's first step on its hosts. A review never changes what is trained.
 """
 
-import time
-from collections import Counter
-
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.traffic import auto_topology, link_fit
-from horovod_dpsgd.gossip.transports import link_trial
+from horovod_dpsgd.algorithms.traffic import auto_topology, link_choice, link_fit
 from horovod_dpsgd.gossip.transports.link_trial import Link
 from horovod_dpsgd.system.files import write_whole
 from horovod_dpsgd.topology import Hierarchical
@@ -19,8 +15,6 @@ from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 RISKY_COMPRESSION = 64  # for more than two learners: see results/time-to-loss
-MEASUREMENTS = 3  # at most. Other traffic only slows a link down, so the best one counts
-LONGEST_PAUSE = 5.0  # seconds between two of them
 REVIEWED_STEPS = (10, 100, 1_000, 10_000, 100_000)  # of a job
 FAR_LESS = 4  # times the bytes
 
@@ -30,13 +24,13 @@ def fit(state: RunState, algorithm: DPSGD, step_seconds: float, is_warmed_up: bo
     recipe = state.recipe
     job = state.learners
     learners = algorithm.counterparts
-    nbytes = _bytes_of_host(state, algorithm)
-    compression, link = _best_measurement(state, algorithm, nbytes, step_seconds)
+    nbytes = link_choice.bytes_of_host(algorithm, job)
+    compression, link = link_choice.best_fit(algorithm, job, step_seconds, _mildest(recipe))
     # A time with a warm-up can show that the link needs more compression, but not that less would do
     if not is_warmed_up and recipe.topology != Hierarchical.name:
         suits_any_step = link_fit.least_compression(link, nbytes, 0, _mildest(recipe)) == link_fit.WHOLE
         if not suits_any_step:
-            compression = max(compression, auto_topology.HOST_COMPRESSION)
+            compression = max(compression, auto_topology.ONE_BIT)
 
     before = recipe.topology, recipe.compression
     topology_choice.take_compression(recipe, "none" if compression == link_fit.WHOLE else compression, job.node_of)
@@ -76,7 +70,7 @@ def review(state: RunState, algorithm: DPSGD, step_seconds: float) -> bool:
     recipe = state.recipe
     if not algorithm.mixes_after_update:  # else this step has sent nothing yet, and must not
         algorithm.exchange.settle()
-    compression, link = _measurement(state, algorithm, _bytes_of_host(state, algorithm), step_seconds)
+    compression, link = link_choice.fit(algorithm, state.learners, step_seconds, _mildest(recipe))
     if FAR_LESS * _actual(compression, recipe, algorithm) > float(recipe.compression):
         return False
     state.log.say(
@@ -86,34 +80,11 @@ def review(state: RunState, algorithm: DPSGD, step_seconds: float) -> bool:
     return True
 
 
-def _best_measurement(state: RunState, algorithm: DPSGD, nbytes: int, step_seconds: float) -> tuple[float, Link]:
-    """Return the least compression that any of a few measurements allows. A brief jam spoils only some of them."""
-    found = []
-    pause = 0.0
-    for _ in range(MEASUREMENTS):
-        time.sleep(pause)
-        start = time.monotonic()
-        compression, link = _measurement(state, algorithm, nbytes, step_seconds)
-        pause = min(time.monotonic() - start, LONGEST_PAUSE)
-        found.append((compression, link))
-        if compression <= _mildest(state.recipe):
-            break
-    return min(found)
-
-
-def _measurement(state: RunState, algorithm: DPSGD, nbytes: int, step_seconds: float) -> tuple[float, Link]:
-    """Return the compression that fits the link at this moment, and that link."""
-    recipe = state.recipe
-    link = link_trial.measure(algorithm.exchange, state.learners)
-    seconds = step_seconds * (1 + recipe.mixing_delay)
-    return link_fit.least_compression(link, nbytes, seconds, _mildest(recipe)), link
-
-
 def _mildest(recipe: Recipe) -> float:
     """Return the least compression to consider. A run that compresses may have no memory for whole copies."""
     if recipe.compression == "none":
         return link_fit.WHOLE
-    return auto_topology.COMPRESSION if recipe.topology == Hierarchical.name else link_fit.LADDER[0]
+    return auto_topology.QUARTER if recipe.topology == Hierarchical.name else link_fit.LADDER[0]
 
 
 def _actual(compression: float, recipe: Recipe, algorithm: DPSGD) -> float:
@@ -121,15 +92,6 @@ def _actual(compression: float, recipe: Recipe, algorithm: DPSGD) -> float:
     if recipe.compression == "none" or recipe.topology == Hierarchical.name:
         return compression
     return link_fit.actual_compression(compression, algorithm.exchange.codec)
-
-
-def _bytes_of_host(state: RunState, algorithm: DPSGD) -> int:
-    """Return the most that a host would send to others in an exchange of whole weights in float32. Collective."""
-    job = state.learners
-    nbytes: int = 4 * max(job.gather(algorithm.part.numel))
-    if state.recipe.topology == Hierarchical.name:  # a host's ranks divide one message
-        return nbytes
-    return nbytes * max(min(ranks, job.size - ranks) for ranks in Counter(job.node_of).values())
 
 
 def _describe(link: Link, step_seconds: float) -> str:

@@ -80,6 +80,8 @@ def _remarks_on_traffic(recipe: Recipe, coordinator: Coordinator) -> list[str]:
             f"topology auto has chosen ranks_per_learner={recipe.ranks_per_learner} with {compression}: "
             "a learner's ranks average their gradients on their host, and learners exchange compressed weights"
         )
+    elif "compression" in recipe.auto_keys and recipe.topology != Hierarchical.name and recipe.compression != "none":
+        lines.append(f"topology auto has chosen {recipe.topology} with {compression}")
     network = coordinator.network_in_use
     if network:
         lines.append(f"the network between hosts is {network.description}")

@@ -12,6 +12,8 @@ data_options:
 
 algo: dpsgd
 topology: matching
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: sgd
 base_lr: 0.00625
 base_batch_size: 32         # linear scaling to batch 1024 is then 32x, as from 256 to 8192 in the paper

@@ -10,6 +10,8 @@ model: resnet18             # any of the above: 9, that is 15 CNNs (Section 3) m
 
 algo: dpsgd
 topology: matching          # a random partner in each iteration (Section 4)
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: sgd
 base_lr: 0.1                # kuangliu/pytorch-cifar main.py: 0.1 at batch 128; lr is scaled linearly, here to 6.4
 base_batch_size: 128

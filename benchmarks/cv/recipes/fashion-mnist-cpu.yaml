@@ -11,6 +11,8 @@ data_options:
 
 algo: dpsgd
 topology: matching
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: sgd
 base_lr: 0.00625
 base_batch_size: 32

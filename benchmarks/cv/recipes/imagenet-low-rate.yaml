@@ -7,6 +7,8 @@ model: alexnet
 
 algo: dpsgd
 topology: matching          # a random partner in each iteration (Section 4)
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: sgd
 base_lr: 0.01               # Section 4.1: at batch 256; lr is scaled linearly, here to 0.32
 base_batch_size: 256        # Section 4.1

@@ -9,6 +9,8 @@ model: resnet50
 
 algo: dpsgd
 topology: matching          # a random partner in each iteration (Section 4)
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: sgd
 base_lr: 0.1                # Section 4.1: at batch 256; lr is scaled linearly, here to 3.2
 base_batch_size: 256        # Section 4.1

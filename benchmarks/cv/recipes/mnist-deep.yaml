@@ -8,6 +8,8 @@ model_options:
 
 algo: dpsgd
 topology: matching
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: sgd
 lr: 0.5
 momentum: 0.9

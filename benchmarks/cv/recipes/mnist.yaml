@@ -9,6 +9,8 @@ model_options:
 
 algo: dpsgd
 topology: complete          # Section 2.2: w_s,j = w_a
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: sgd              # eq. 1 and 2
 lr: 1.0                     # Section 2.2: alpha = 1
 synthetic_lr: 0.05          # for --synthetic, whose random images are brighter than digits

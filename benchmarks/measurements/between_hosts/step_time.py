@@ -34,10 +34,10 @@ WIDTH = 256
 WARMUP_STEPS = 2
 DDP_BUCKET_MB = 0.5  # with the default of 25, this model would be sent only after the backward pass
 DPSGD_OPTIONS: dict[str, dict[str, Any]] = {
-    "matching": {"ranks_per_learner": 1},
-    "host-as-learner": {"ranks_per_learner": "host"},
-    "hierarchical": {"topology": "hierarchical", "ranks_per_learner": 1},
-    "auto": {"topology": "auto"},
+    "matching": {"topology": "matching"},
+    "host-as-learner": {"ranks_per_learner": "host", "compression": "none"},
+    "hierarchical": {"topology": "hierarchical"},
+    "auto": {},
     **{f"host-{n:g}": {"ranks_per_learner": "host", "compression": n} for n in (8, *LADDER)},
 }
 HOROVOD_FP16 = {f"horovod-fp16-x{multiple}": multiple for multiple in (1, 2, 4, 8)}  # with a multiple of the batch

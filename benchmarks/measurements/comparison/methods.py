@@ -66,7 +66,7 @@ def by_dpsgd(run: PlannedRun, learner: TrainingState) -> Iterator[Step]:
     model = learner.model
     disk = learner.folder / os.environ["COMPARISON_HOST"]
     options: dict[str, Any] = {"asynchronous": True, "compression": "auto"} if run.method == "dpsgd" else {}
-    options |= {"rescale_updates": True, "local_checkpoints": True}
+    options |= {"topology": "matching", "local_checkpoints": True}
     optimizer = dpsgd.DecentralizedOptimizer(learner.adamw, model, **options)
     with optimizer.checkpointing(disk, every=CHECKPOINT_EVERY) if run.is_whole_job else nullcontext():
         while not learner.is_over():

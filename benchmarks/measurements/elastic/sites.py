@@ -48,7 +48,7 @@ def learn(args: argparse.Namespace) -> None:
     torch.manual_seed(seed)
     model = task.make_model()
     schedule = from_recipe.make_schedule(recipe, task.samples)
-    options: dict[str, Any] = {"asynchronous": kind == "asynchronous", "rescale_updates": True}
+    options: dict[str, Any] = {"asynchronous": kind == "asynchronous", "topology": "matching"}
     options["compression"] = float(compression) if compression.isdigit() else compression
     optimizer = dpsgd.DecentralizedOptimizer(from_recipe.make_optimizer(recipe, model), model, **options)
     sampler = Sampler(task.samples, recipe.batch_size, dpsgd.size(), seed)

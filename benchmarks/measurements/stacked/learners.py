@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from horovod_dpsgd.algorithms.base import Settings
+from horovod_dpsgd.algorithms.decentralized import scaled_limit
 from horovod_dpsgd.algorithms.outer import OuterUpdate
 from horovod_dpsgd.algorithms.rescaling import Rescaler, partners
 from horovod_dpsgd.gossip import codec_class
@@ -50,7 +51,9 @@ class SimulatedLearners:
         if settings.topology is None:
             gradients[:] = gradients.mean(0)
         if settings.clip_norm:
-            gradients *= (settings.clip_norm / (gradients.norm(dim=1, keepdim=True) + CLIP_EPSILON)).clamp(max=1)
+            is_scaled = settings.scale_clipping and settings.topology is not None
+            limit = settings.clip_norm * (scaled_limit(len(gradients)) if is_scaled else 1)
+            gradients *= (limit / (gradients.norm(dim=1, keepdim=True) + CLIP_EPSILON)).clamp(max=1)
         if not settings.mix_after_update:
             self._mix(step)
         if self._rescaled:

@@ -23,7 +23,7 @@ EAGER_STEPS = 2  # before a step is captured, as libraries initialize themselves
 PER_RUN_KEYS = {
     *mixing.DEFAULTS, "algo", "topology", "noise_std", "mix_moments", "mixing_strength_end", "optimizer", "nesterov",
     "lr", "base_lr", "momentum", "weight_decay", "betas", "clip_norm", "seed", "warmup", "warmup_epochs", "warmup_from",
-    "decay", "decay_epochs", "decay_gamma", "rescale_updates", "slow_momentum", "damp_gradients",
+    "decay", "decay_epochs", "decay_gamma", "rescale_updates", "slow_momentum", "damp_gradients", "scale_clipping",
 }  # fmt: skip
 
 

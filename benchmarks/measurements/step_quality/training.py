@@ -70,7 +70,7 @@ def make_settings(run: RunSettings) -> Settings:
     if run.method == "two-hosts":
         node_of = [2 * rank // run.learners for rank in range(run.learners)]
         graph = topology.Hierarchical(run.learners, run.seed, node_of)
-        return Settings.of(graph, Mixing(auto_topology.COMPRESSION), clip_norm=CLIP_NORM, rescale_updates=True)
+        return Settings.of(graph, Mixing(auto_topology.QUARTER), clip_norm=CLIP_NORM, rescale_updates=True)
     return Settings.of(
         topology.create(run.pairs, run.learners, run.seed),
         Mixing(compression="none" if run.method == "dpsgd" else run.compression),

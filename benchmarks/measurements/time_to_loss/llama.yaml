@@ -12,8 +12,9 @@ data_options:
   heldout: valid
   heldout_blocks: 1024
 
+topology: matching
 optimizer: adamw
-rescale_updates: true
+scale_clipping: false       # as in the simulated runs
 lr: 0.016
 betas: [0.9, 0.95]
 weight_decay: 0.1

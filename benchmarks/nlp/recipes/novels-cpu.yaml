@@ -22,6 +22,8 @@ data_options:
 
 algo: dpsgd
 topology: matching
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: adam
 lr: 0.006
 warmup: 100               # experiments compare shorter ones

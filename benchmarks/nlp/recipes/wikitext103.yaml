@@ -24,6 +24,8 @@ data_options:
 
 algo: dpsgd
 topology: matching          # a random partner in each iteration (Section 4)
+rescale_updates: false      # this and the next: plain eq. 2, with any optimizer
+scale_clipping: false
 optimizer: adam             # Section 4.5 follows the tutorial: Adam with PyTorch's defaults
 lr: 0.00025                 # Section 4.5
 warmup: 250                 # Section 4.5: 64,000 samples; Table 5: 250, 100, 75, 50, 25, 15

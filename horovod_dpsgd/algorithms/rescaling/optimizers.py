@@ -35,6 +35,10 @@ MAX_PULL = 0.005  # the fraction of a change to the weights that most steps may 
 MAX_FADING_PULL = 0.9  # the same for a schedule-free optimizer, whose pull fades after its first steps
 
 
+class UnsupportedOptimizer(ValueError):
+    """The optimizer's step cannot be rescaled."""
+
+
 class Momentum(NamedTuple):
     """The update normalizes lerp(g, m, update_beta). Then m <- lerp(g, m, stored_beta)."""
 
@@ -74,7 +78,6 @@ KNOWN: dict[str, tuple[Rule, Form | None]] = {
 }
 WITH_HORIZON = ("Adam", "AdamW", "NAdam")
 WITH_PROFILES = (*WITH_HORIZON, "RAdam")  # RAdam derives its warm-up from beta_2, which must therefore stay
-NORMALIZING = ("adam", "rmsprop", "adafactor", "lion", "muon", "lamb")  # parts of the names of other libraries' classes
 
 
 class ParameterTraits(NamedTuple):
@@ -102,7 +105,7 @@ class OptimizerTraits:
         has_profiles: Whether there is a second moment whose `profiles` partners can average.
 
     Raises:
-        ValueError: If `is_rescaled` is set, but the optimizer's step cannot be rescaled.
+        UnsupportedOptimizer: If `is_rescaled` is set, but the optimizer's step cannot be rescaled.
     """
 
     def __init__(self, optimizer: Optimizer, is_rescaled: bool = True, may_warn: bool = True) -> None:
@@ -206,13 +209,6 @@ class OptimizerTraits:
             log.warning(message, type(self._optimizer).__name__, *arguments)
 
 
-def would_gain(optimizer: Optimizer) -> bool:
-    """Guess from its name whether the optimizer normalizes its step. This is for advice, and runs none of its code."""
-    names = " ".join(kind.__name__ for kind in type(optimizer).__mro__).lower()
-    sets_own_rate = any(word in names for word in ("adapt", "schedulefree"))
-    return any(word in names for word in NORMALIZING) and not sets_own_rate
-
-
 def momentum_of(form: Form | None, group: Group) -> Momentum:
     """Return the coefficients for a group's current settings, which schedulers may change."""
     if form in (None, Form.GRADIENT):
@@ -296,6 +292,6 @@ def _is_near(actual: Tensor, expected: Tensor) -> bool:
 
 
 def _refuse(optimizer: object, reason: str, cause: Exception | None = None) -> NoReturn:
-    raise ValueError(
+    raise UnsupportedOptimizer(
         f"rescale_updates=True does not support {type(optimizer).__name__}: {reason}. Pass rescale_updates=False"
     ) from cause

@@ -26,7 +26,6 @@ from horovod_dpsgd.algorithms.rescaling.optimizers import (
     ParameterTraits,
     Rule,
     momentum_of,
-    would_gain,
 )
 from horovod_dpsgd.algorithms.rescaling.rows import Fractions, RareRows, update_rate_ratio
 from horovod_dpsgd.algorithms.rescaling.second_moment import SecondMoment
@@ -79,8 +78,6 @@ class Rescaler:
     Raises:
         ValueError: If this optimizer's updates cannot be rescaled.
     """
-
-    _has_suggested = False  # in this process
 
     def __init__(
         self,
@@ -143,17 +140,6 @@ class Rescaler:
     def has_profiles(self) -> bool:
         """Whether this learner measures `profiles`, and averages them with its partners."""
         return self._adjusts_moments and self.traits.has_profiles
-
-    def suggest(self) -> None:
-        """Log a hint, once per process, if this optimizer would gain by rescaling."""
-        gaining = next(filter(would_gain, members_of(self._optimizer)), None)
-        if self._learners() > 1 and gaining and not Rescaler._has_suggested:
-            Rescaler._has_suggested = True
-            log.warning(
-                "%s takes shorter steps than under DDP, because each rank normalizes its own, noisier gradient. Pass "
-                "rescale_updates=True to correct this, or rescale_updates=False to hide this message",
-                type(gaining).__name__,
-            )
 
     @contextmanager
     def applied(self, closure: Closure | None = None) -> Iterator[Closure | None]:

@@ -64,7 +64,7 @@ class PartnerExchange(Exchange):
 
     def _observe(self, messages: dict[int, Tensor]) -> None:
         """Show the observer the partners' weights, and the learning rates in their messages."""
-        if self.observer is not None and self.learners.rank == 0:
+        if self.observer is not None:
             for k, partner_weights in self._partner_weights.items():
                 self.observer.weights(self._own, k, partner_weights)
                 self.observer.rates(k, _rate_in(messages[k]).value)

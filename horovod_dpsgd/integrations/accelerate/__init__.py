@@ -2,7 +2,7 @@
 
     from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 
-    accelerator = DecentralizedAccelerator(rescale_updates=True)
+    accelerator = DecentralizedAccelerator()
     model, optimizer, loader, scheduler = accelerator.prepare(model, optimizer, loader, scheduler)
     ...
     with accelerator.averaged():

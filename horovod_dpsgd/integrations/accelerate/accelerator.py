@@ -33,7 +33,7 @@ from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.integrations.resuming import load_own, needs_own
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import ddp
-from horovod_dpsgd.script import schedule_free
+from horovod_dpsgd.script import choice, schedule_free
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments
 from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
@@ -204,9 +204,11 @@ class DecentralizedAccelerator(Accelerator):
         model = models[0] if len(models) == 1 else nn.ModuleList(models)
         check_arguments(optimizer, model)
         optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
+        choice.of_frameworks.update(models)
         wrapped = DecentralizedOptimizer(optimizer, model, **self.options)
         wrapped.participant.usage.averaged_by = self._saves.averaged_by
-        wrapped.participant.checks.partners.rates_may_differ = self.scaler is not None  # overflows differ
+        wrapped.participant.checks.partners.has_named_rates = self.scaler is not None  # overflows differ
+        self._shared.follow(wrapped.participant, models)
         if self.ddp_handler is None or self.ddp_handler.broadcast_buffers is not False:
             for each in models:
                 wrapped.participant.usage.share_buffers(each)

@@ -10,7 +10,7 @@ A model that only some ranks prepare, or whose shapes differ between them, stays
 import weakref
 import zlib
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
@@ -31,8 +31,9 @@ from horovod_dpsgd.pytorch import ddp, devices
 from horovod_dpsgd.pytorch.buckets import Buckets, nodes_of
 from horovod_dpsgd.pytorch.tensors import is_wrapper, is_writable
 from horovod_dpsgd.script import choice
+from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.state_sync import start_from_mean
-from horovod_dpsgd.script.step.participant import of_model, open_in
+from horovod_dpsgd.script.step.participant import Participant, of_model, open_in
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import own_code, processes
 from horovod_dpsgd.system.once import Once
@@ -65,6 +66,14 @@ class _Shared:
             self.buffers.after_pass()
 
 
+class _OnNewOptions(StepObserver):
+    def __init__(self, call: Callable[[], None]) -> None:
+        self._call = call
+
+    def note_new_options(self) -> None:
+        self._call()
+
+
 _shared: dict[nn.Module, _Shared] = {}  # in the same order on all ranks, which may drop an accelerator at other times
 _warn_once = Once(log.warning)
 
@@ -86,6 +95,8 @@ class SharedModels:
         self.use = prepared_model.Use()
         self._is_ssgd = False
         self._prepared_at = Counter[str]()
+        self._chosen_ranks: int | None = None  # of a learner, once an optimizer has been prepared
+        self._handlers: dict[nn.Module, Any] = {}  # of the modules that all ranks have prepared
 
     @cached_property
     def job(self) -> Learners:
@@ -105,7 +116,7 @@ class SharedModels:
     @property
     def _ranks_per_learner(self) -> subgroups.RanksPerLearner:
         """The option, if it fits the job. Only an optimizer refuses it, since a script may evaluate on fewer ranks."""
-        wanted: subgroups.RanksPerLearner = self._options.get("ranks_per_learner")
+        wanted: subgroups.RanksPerLearner = self._chosen_ranks or self._options.get("ranks_per_learner")
         if wanted == "host":
             fits = subgroups.are_hosts_equal(self.job.node_of)
         else:
@@ -132,7 +143,7 @@ class SharedModels:
         is_new = module not in _shared or _shared[module].owner() is not self
         if is_new and self._do_all_prepare(module):
             with job.inside(PREPARE):
-                self._share(module, trainable[0], handler)
+                self._share(module, handler)
         register_comm_hook = partial(self._register_comm_hook, _shared.get(module))
         parts = prepared_model.Parts(placed, module, self.use, partial(self.no_sync, module), register_comm_hook)
         if handler is not None:
@@ -165,7 +176,7 @@ class SharedModels:
         # A model that is not shared can still be used, so a rank that does not come is no reason to end or hang
         return callers.of(job).are_all(job, call, own_ranks, is_optional=True)
 
-    def _share(self, module: nn.Module, parameter: Tensor, handler: Any) -> None:
+    def _share(self, module: nn.Module, handler: Any) -> None:
         job = self.job
         _remove_dropped(job, module)
         self._is_ssgd = choice.wants_ssgd(job)  # its optimizer averages the gradients
@@ -175,11 +186,33 @@ class SharedModels:
         has_begun = not self._is_ssgd and _has_training_begun(job)
         if not (was_trained_together or has_begun):
             broadcast_parameters(_to_broadcast(module), job)
+        self._handlers[module] = handler
         if self._is_ssgd or len(members) == job.size:
             return
-        gradients = gradients_of_learner(job, members, parameter.device)
+        self._average_within_learner(module)
         if has_begun and not was_trained_together:
-            broadcast_parameters(_to_broadcast(module), gradients.ranks)
+            broadcast_parameters(_to_broadcast(module), _shared[module].gradients.ranks)
+
+    def follow(self, participant: Participant, modules: list[nn.Module]) -> None:
+        """Average an optimizer's models among the ranks that it has chosen, and later among any others. Collective."""
+
+        def regroup() -> None:
+            ranks = self._chosen_ranks = participant.replica.size
+            for module in filter(self._handlers.__contains__, modules):
+                if module in _shared and _shared[module].gradients.ranks.size != ranks:
+                    _remove(module)
+                if module not in _shared and ranks > 1:
+                    self._average_within_learner(module)
+
+        if not (processes.is_elastic() or self._is_ssgd):
+            regroup()
+            participant.observers.append(_OnNewOptions(regroup))
+
+    def _average_within_learner(self, module: nn.Module) -> None:
+        members = self._members
+        handler = self._handlers[module]
+        device = next((p for p in module.parameters() if p.requires_grad), next(module.parameters())).device
+        gradients = gradients_of_learner(self.job, members, device)
         shared = _Shared(module, gradients, None, None, weakref.ref(self))
         settings = handler.to_kwargs() if handler is not None else {}
         if gradients.process_group is not None:
@@ -206,6 +239,8 @@ class SharedModels:
         for module in modules:
             _remove(module)
         self.use = prepared_model.Use()
+        self._chosen_ranks = None
+        self._handlers = {}
         return modules
 
     def no_sync(self, model: object) -> AbstractContextManager[None]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import errno
+import ipaddress
 import itertools
 import logging
 import os
@@ -78,6 +79,11 @@ class Options:
     published: Sequence[int] = ()
     has_default_job: bool = False
     has_default_address: bool = False
+
+    @property
+    def spans_hosts(self) -> bool:
+        """Whether other hosts can join."""
+        return bool(self.advertise) or not ipaddress.ip_address(self.listen).is_loopback
 
     @classmethod
     def from_environment(cls) -> Options:

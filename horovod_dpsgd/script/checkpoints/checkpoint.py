@@ -179,15 +179,23 @@ class Checkpoint:
         self._saved_classes = state["registered_classes"] if state else []
         self._check_registered()
         if state:
-            self._run.load_checkpoint(state)
-            if state.get("stopped_early") and run.step == state["step"] and run.is_first:
-                log.warning(
-                    "the run in %s had ended early, at step %d. It now trains on, and will replace its final "
-                    "checkpoint. A new run needs its own folder",
-                    self._path,
-                    run.step,
-                )
+            run.load_checkpoint(state)
+        if self._group and self._has_regrouped():  # each of the new learners may have a file of its own
+            return self._resume()
+        if state and state.get("stopped_early") and run.step == state["step"] and run.is_first:
+            log.warning(
+                "the run in %s had ended early, at step %d. It now trains on, and will replace its final "
+                "checkpoint. A new run needs its own folder",
+                self._path,
+                run.step,
+            )
         return bool(state)
+
+    def _has_regrouped(self) -> bool:
+        """Take the loaded options, and return whether they have formed other learners. Collective."""
+        before = self._run.replica
+        self._run.participant.take_loaded_options()
+        return self._run.replica is not before
 
     def _check_registered(self) -> None:
         """Raise now what would otherwise end the run at its first save, or load a state into the wrong object."""

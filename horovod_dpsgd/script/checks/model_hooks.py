@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import torch
 from torch import nn
@@ -27,6 +28,9 @@ class ModelUsage:
         outermost: The model, or the DistributedDataParallel around it.
         steps: The steps taken in this process.
         checkpoint_at: The value of `steps` when the script last took the optimizer's state.
+        has_begun_step: Whether a forward pass of training has followed the last step.
+        has_used_weights: Whether a state dict, or a mean, was taken since the last step.
+        on_state_dict: Gets each state dict that the script takes. Returns whether it has put the mean into it.
         has_evaluated: Whether a forward pass outside `averaged()` has run in evaluation mode, or without gradients.
         buffer_broadcasts: One for each module whose buffers the ranks of this learner share.
     """
@@ -37,7 +41,9 @@ class ModelUsage:
         self.outermost = model
         self._before_training = before_training
         self.steps = self.checkpoint_at = self._evaluated_at = self._maybe_used_at = 0
-        self.has_evaluated = False
+        self.has_evaluated = self.has_begun_step = self.has_used_weights = False
+        self.on_state_dict: Callable[[dict[str, Any]], bool] = lambda _state: False
+        self._is_taking_own = False
         self.on_inputs: Callable[[object], None] = lambda _inputs: None  # gets those of each training pass
         self._algorithm = algorithm
         self._model = model.module if isinstance(model, DistributedDataParallel) else model
@@ -46,6 +52,7 @@ class ModelUsage:
         self.may_warn = algorithm.learners.rank == 0 and weights_differ
         self._handles: list[RemovableHandle] = []
         self.buffer_broadcasts: list[BufferBroadcast] = []
+        self._shared_by_framework: dict[nn.Module, None] = {}  # in the same order on all ranks
         replicated = ddp.found_in(model, algorithm.learners.size)  # it may raise, so before the model gets hooks
         self._add_hooks()
         self._take_ddp(replicated)
@@ -56,12 +63,22 @@ class ModelUsage:
             if isinstance(each, ddp.InSubgroup) and each.broadcast_buffers:  # in an elastic job DDP still does it
                 self.share_buffers(each.module, around=each)
 
+    def note_new_ranks(self) -> None:
+        """Let DDP and the broadcasts of buffers work within the algorithm's new learner. Collective."""
+        ddp.synchronize(self.outermost)
+        self.buffer_broadcasts = []
+        self._take_ddp(ddp.found_in(self.outermost, self._algorithm.learners.size))
+        for module in list(self._shared_by_framework):
+            self.share_buffers(module)
+
     def share_buffers(self, module: nn.Module, around: ddp.InSubgroup | None = None) -> None:
         """Broadcast a module's buffers within the learner, as DDP would.
 
         Without a DDP `around` it, the caller must announce each pass to `buffer_broadcasts`.
         """
         replica = self._algorithm.replica
+        if around is None:
+            self._shared_by_framework[module] = None
         if not isinstance(replica, Replicated):
             return
         if not shared_buffers(module) or any(each.module is module for each in self.buffer_broadcasts):
@@ -74,7 +91,7 @@ class ModelUsage:
     @contextmanager
     def averaging(self) -> Iterator[None]:
         """Inside the block the model holds the mean. It has no hooks then, which torch.jit.script would refuse."""
-        self._has_averaged = True
+        self._has_averaged = self.has_used_weights = True
         had_hooks = bool(self._handles)
         self._remove_hooks()
         try:
@@ -82,6 +99,19 @@ class ModelUsage:
         finally:
             if had_hooks and not self._has_ended:
                 self._add_hooks()
+
+    @contextmanager
+    def taking_own(self) -> Iterator[None]:
+        """Inside the block this library takes the model's state dict, which must have this learner's own weights."""
+        self._is_taking_own = True
+        try:
+            yield
+        finally:
+            self._is_taking_own = False
+
+    def note_step(self) -> None:
+        self.steps += 1
+        self.has_begun_step = self.has_used_weights = False
 
     def note_checkpoint(self) -> None:
         self.checkpoint_at = self.steps
@@ -100,7 +130,7 @@ class ModelUsage:
     def _add_hooks(self) -> None:
         self._handles = [
             hooks.before_forward(self._model, self._note_forward),
-            hooks.after_state_dict(self._model, self._note_possible_use, self._note_saving),
+            hooks.after_state_dict(self._model, self._note_state_dict, self._note_saving),
         ]
 
     def _remove_hooks(self) -> None:
@@ -115,7 +145,7 @@ class ModelUsage:
             self._take_ddp(ddp.found_in(around, self._algorithm.learners.size))
             self.outermost = around
         if self._model.training and torch.is_grad_enabled():
-            self._has_trained = True
+            self._has_trained = self.has_begun_step = True
             self.on_inputs(inputs)
             self._before_training(isinstance(around, ddp.Unsynchronized) and around.would_synchronize)
             return
@@ -130,6 +160,14 @@ class ModelUsage:
     def _note_possible_use(self) -> None:
         """safetensors saves a state dict without pickling it, and scripts evaluate without `eval()` or `no_grad()`."""
         self._maybe_used_at = self.steps
+
+    def _note_state_dict(self, state: dict[str, Any]) -> bool:
+        """Return whether it has this learner's own weights."""
+        self.has_used_weights = True
+        if not self._is_taking_own and self.on_state_dict(state):
+            return False
+        self._note_possible_use()
+        return True
 
     def _note_saving(self) -> None:
         if not (self._has_averaged and self.checkpoint_at == self.steps):  # else on purpose, to resume exactly

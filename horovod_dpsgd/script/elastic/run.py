@@ -91,7 +91,8 @@ class ElasticRun(TrainingRun):
         self._followed_at = -math.inf  # the step of the last of them
         self._mean_seconds = math.inf  # of the last mean of the weights
         self._lag = self.algorithm.topology.local_steps  # steps behind the job that a learner makes up by itself
-        self._layout = _layout(self.algorithm)
+        self._required: dict[str, Any] = {}  # see `require_equal`
+        self._of_model = _model_layout(self.algorithm)
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
         if self._membership:
             self._membership.network.stall_timeout = everyone.stall_timeout
@@ -392,7 +393,13 @@ class ElasticRun(TrainingRun):
 
     def summary(self) -> dict[str, Any]:
         """Return what a new learner needs to know to decide whether it takes this learner's state."""
-        return {"step": self.algorithm.step, "progress": self.progress.state_dict(), "layout": self._layout}
+        summary = {"step": self.algorithm.step, "progress": self.progress.state_dict(), "layout": self._layout}
+        return summary | {"options": self.participant.choice.record()}
+
+    @property
+    def _layout(self) -> dict[str, Any]:
+        """The settings that must match on all learners."""
+        return self._of_model | _option_layout(self.algorithm) | self._required
 
     def state_part(self, part: str, is_reduced: bool) -> dict[str, Any]:
         """Return a part of this rank's state, without copying it.
@@ -442,10 +449,11 @@ class ElasticRun(TrainingRun):
 
     def require_equal(self, values: dict[str, Any]) -> None:
         """Refuse to join a job that has another value under one of these names. Call it before the first step."""
-        self._layout |= values
+        self._required |= values
 
     def check_layout(self, summary: dict[str, Any]) -> None:
-        """Raise ModelError unless this learner has the model and the options of the job."""
+        """Take the job's options where the script has named none. Raises ModelError if they or the model differ."""
+        self.participant.take_options(self.participant.choice.resumed(summary["options"], has_as_many_ranks=True))
         for what, own in self._layout.items():
             its = summary["layout"].get(what, own)
             if its != own:
@@ -523,23 +531,25 @@ def check_options(algorithm: str | None) -> None:
         refuse("a second DecentralizedOptimizer", "write DecentralizedOptimizer([muon, adamw], model), with a list")
 
 
-def _layout(algorithm: Decentralized) -> dict[str, Any]:
-    """Return the settings that must match on all learners. A schedule is compared by its first few values."""
-    topology = algorithm.topology
-    settings = algorithm.settings
-    options = {field.name: getattr(settings.mixing, field.name) for field in fields(settings.mixing)}
-    options |= {"asynchronous": algorithm.asynchronous, "rescale_updates": bool(settings.rescale_updates)}
-    options["slow_momentum"] = bool(settings.slow_momentum)
-    options["damp_gradients"] = bool(settings.damp_gradients)
+def _model_layout(algorithm: Decentralized) -> dict[str, Any]:
     model = [(name, tuple(p.shape), p.dtype) for name, p in algorithm.named_weights().items()]
     draws = [Matching(64, seed=0).permutation(step) for step in range(4)]
-    layout = {
+    return {
         "number of ranks": ranks_per_learner(),
         "model": zlib.crc32(repr(model).encode()),
         "memory format": zlib.crc32(repr(algorithm.parameters.strides).encode()),  # messages are in the order of memory
-        "topology": f"{algorithm.topology_name} with seed {topology.seed}",
         "draw of partners, which depends on the version of NumPy,": zlib.crc32(repr(draws).encode()),
     }
+
+
+def _option_layout(algorithm: Decentralized) -> dict[str, Any]:
+    """A schedule is compared by its first few values."""
+    settings = algorithm.settings
+    options = {field.name: getattr(settings.mixing, field.name) for field in fields(settings.mixing)}
+    options["asynchronous"] = algorithm.asynchronous
+    for name in ("rescale_updates", "slow_momentum", "damp_gradients", "scale_clipping"):
+        options[name] = bool(getattr(settings, name))
+    layout: dict[str, Any] = {"topology": f"{algorithm.topology_name} with seed {algorithm.topology.seed}"}
     for key, value in options.items():
         layout[f"option {key}"] = [float(value(step)) for step in range(4)] if callable(value) else value
     return layout

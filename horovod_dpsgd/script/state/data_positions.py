@@ -41,8 +41,8 @@ class DataPositions:
     def load_state_dict(self, state: dict[str, Any], step: int) -> None:
         """Load the result of `state_dict`, among other keys. Without one, assume one batch for each step."""
         size = self._learners.size
-        self.batches = [step] * size
-        self.steps = [step] * size
+        self.batches: list[int] = [step] * size
+        self.steps: list[int] = [step] * size
         self.width = self.per_step = self.most_per_step = self.origin = self.ranks = self.passes = 0
         self.has_batch_size: bool | None = False
         self._is_size_assumed = False
@@ -53,6 +53,12 @@ class DataPositions:
             self.batches = [max(self.batches)] * size
             self.steps = [step] * size
             self.origin = 0
+
+    def divide_among(self, learners: Learners) -> None:
+        """Count for other learners of a fixed group. All have taken the same steps."""
+        self._learners = learners
+        self.batches = [max(self.batches)] * learners.size
+        self.steps = [max(self.steps)] * learners.size
 
     def set_division(self, ranks: int, batch_size: int | None) -> None:
         """If the data is now divided differently, let all continue after the last sample that any has read."""

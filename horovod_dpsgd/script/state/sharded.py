@@ -36,7 +36,7 @@ except ImportError as error:
     raise MachineError(f"sharded models need PyTorch 2.6 or newer; with {torch.__version__}: {error}") from error
 
 # The rest of an optimizer's own state is laid out by shards: that of the codec, and a message in flight
-PORTABLE = ("format", "step", "saved_by", "progress", "data_positions", "rescaling", "unaveraged")
+PORTABLE = ("format", "step", "saved_by", "options", "progress", "data_positions", "rescaling", "unaveraged")
 
 _shards: weakref.WeakKeyDictionary[nn.Module, Shards] = weakref.WeakKeyDictionary()  # optimizers can share a model
 

@@ -7,7 +7,7 @@ Horovod, on rank 0 alone. So the learners agree on the state again when the firs
 import re
 from collections import deque
 from collections.abc import Callable, Collection
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -26,6 +26,7 @@ from horovod_dpsgd.parameters import RUNNING_STATISTICS, checksum, running_stati
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import by_number, load_unrounded
 from horovod_dpsgd.pytorch.tensors import is_wrapper
+from horovod_dpsgd.script.choice import Choice, Options
 from horovod_dpsgd.script.state.data_positions import DataPositions
 from horovod_dpsgd.script.state.frozen_weights import SavedWeights, fingerprint_functions
 from horovod_dpsgd.script.state.progress import Progress
@@ -51,13 +52,10 @@ def learnt(model: nn.Module) -> list[Tensor]:
     return [t for t in (*weights, *running_statistics(model), *Followers(model, [model]).buffers) if id(t) not in own]
 
 
-def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = False) -> bool:
+def start_from_mean(model: nn.Module, learners: Learners) -> bool:
     """Average the tensors that a closed optimizer has trained, unless a learner has changed them since. Collective.
 
-    Returns whether there were any such tensors.
-
-    Args:
-        is_coded: See `averaging.average_`.
+    Returns whether there were any such tensors. `close()` has averaged them already, unless its job had ended.
     """
     closed = {key: value for module in model.modules() for key, value in _closed.pop(module, {}).items()}
     own = rank_local.kept(model) & {key for key, each in closed.items() if each.was_kept}
@@ -66,12 +64,20 @@ def start_from_mean(model: nn.Module, learners: Learners, is_coded: Coding = Fal
     if len(set(map(len, unchanged))) > 1:
         return False  # their models differ, which is an error later
     intact = [t for t, everywhere in zip(tensors, map(all, zip(*unchanged, strict=True)), strict=True) if everywhere]
-    # Frozen ones may differ too, if they have been trained; those that are equal stay so to the bit
-    differ = Followers(model, [model]).to_average(intact, learners)
+    average_differing(model, intact, learners)
+    return bool(intact)
+
+
+def average_differing(model: nn.Module, tensors: list[Tensor], learners: Learners, is_coded: Coding = False) -> None:
+    """Give those of the model's `tensors` that differ between learners their mean. The others stay equal. Collective.
+
+    Args:
+        is_coded: See `averaging.average_`.
+    """
+    differ = Followers(model, [model]).to_average(tensors, learners)
     statistics = {id(b) for b in running_statistics(model)}
     averaging.average_([t for t in differ if id(t) not in statistics], learners, is_coded=is_coded)
     averaging.average_([t for t in differ if id(t) in statistics], learners, torch.float64)
-    return bool(intact)
 
 
 def note_closed(model: nn.Module) -> None:
@@ -109,6 +115,7 @@ class Loaded(NamedTuple):
         saved_by, step: The name of the learner that saved this state, and its step; None in a plain optimizer's state.
         weights: The checksum of its weights.
         weights_may_differ: Whether training has begun.
+        options: Those with which to continue from this state.
     """
 
     name: str
@@ -118,6 +125,7 @@ class Loaded(NamedTuple):
     weights: int = 0
     weights_may_differ: bool = False
     progress: dict[str, Any] | None = None
+    options: Options | None = None
 
 
 class StateSync:
@@ -125,21 +133,43 @@ class StateSync:
 
     Args:
         weights_may_differ: Whether the training of the model has begun, maybe by another optimizer.
-        ranks: The number of processes that divide the data.
+        choice: The optimizer's options.
     """
 
-    def __init__(self, algorithm: Adaptable, weights_may_differ: bool, ranks: int, merged: Collection[str]) -> None:
+    def __init__(self, algorithm: Adaptable, weights_may_differ: bool, choice: Choice, merged: Collection[str]) -> None:
+        self._choice = choice
         self.algorithm = algorithm
         self.weights_may_differ = weights_may_differ
         self.is_reached = False
         self.saved_weights = SavedWeights(algorithm, merged)
         learners = algorithm.learners
-        topology = algorithm.topology
-        mixing = f"{algorithm.topology_name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
-        self.progress = Progress(ranks)
+        self.progress = Progress(choice.job.size)
         self.positions = DataPositions(algorithm.replica.counterparts, algorithm.asynchronous)
         self._is_elastic = learners.fixed_group is not learners  # there any learner resumes from the state of any other
-        self._loaded = Loaded(str(LearnerName(learners.fixed_group.rank, learners.size, mixing)))
+        self._loaded = Loaded(str(self._current_name()))
+
+    def _current_name(self) -> LearnerName:
+        algorithm = self.algorithm
+        topology = algorithm.topology
+        mixing = f"{algorithm.topology_name}, seed {topology.seed}" if topology else "none (ssgd), seed 0"
+        return LearnerName(algorithm.learners.fixed_group.rank, algorithm.learners.size, mixing)
+
+    def saver_of(self, own_state: dict[str, Any]) -> str | None:
+        """Return the name that the learner who has saved a state has in this job, once that has taken its options."""
+        saver = LearnerName.parse(own_state.get("saved_by"))
+        own = cast(LearnerName, LearnerName.parse(self._loaded.name))
+        if saver is None or self.algorithm.topology is None or not own_state.get("options"):
+            return own_state.get("saved_by")
+        has_same_seed = saver.topology.endswith(f", seed {self.algorithm.topology.seed}")
+        if has_same_seed and self._choice.has_same_learners(own_state["options"]):
+            return str(saver._replace(topology=own.topology))
+        return str(saver)
+
+    def _options_of(self, own_state: dict[str, Any]) -> Options | None:
+        saver = LearnerName.parse(own_state.get("saved_by"))
+        if saver is None or not own_state.get("options"):
+            return None
+        return self._choice.resumed(own_state["options"], saver.size == self.algorithm.learners.size)
 
     @property
     def step(self) -> int:
@@ -162,7 +192,8 @@ class StateSync:
             with_base: Whether to include a large frozen base.
         """
         algorithm = self.algorithm
-        state = {"format": FORMAT, "step": algorithm.step, "saved_by": self._loaded.name}
+        state = {"format": FORMAT, "step": algorithm.step, "saved_by": str(self._current_name())}
+        state["options"] = self._choice.record() if algorithm.topology else {}
         state |= self.saved_weights.save(with_base)
         state |= {"beside": self._beside_the_model(), "progress": self.progress.state_dict()}
         state["unaveraged"] = self._unaveraged_buffers()
@@ -192,8 +223,10 @@ class StateSync:
             self.positions.load_state_dict(own_state, own_state["step"])
         if isinstance(self.algorithm, Decentralized):
             self.algorithm.trained_alone.load_state_dict(own_state)
-        if own_state and (is_for_all or self._is_elastic):
-            own_state = own_state | {"saved_by": self._loaded.name}
+        options = self._options_of(own_state)
+        if own_state:
+            is_own = is_for_all or self._is_elastic
+            own_state = own_state | {"saved_by": self._loaded.name if is_own else self.saver_of(own_state)}
         plain = copy_state({k: v for k, v in state.items() if k != DECENTRALIZED})
         accepted = (_fingerprint(plain, of) for of in fingerprint_functions(own_state))
         if "fingerprint" in own_state and own_state["fingerprint"] not in accepted:
@@ -210,6 +243,8 @@ class StateSync:
             self.saved_weights.restore(weights)
             for p, saved in zip(self._beside_the_model(), own_state["beside"], strict=False):
                 p.copy_(saved)
+        if isinstance(self.algorithm, Decentralized):
+            self.algorithm.statistics.keep()
         if own_state:
             self.weights_may_differ = False
         self._own_state = {key: value for key, value in own_state.items() if key not in ("model", "wrapped", "beside")}
@@ -218,6 +253,7 @@ class StateSync:
             loaded=True,
             saved_by=own_state.get("saved_by"),
             step=own_state.get("step"),
+            options=options,
         )
         self.is_reached = False
 

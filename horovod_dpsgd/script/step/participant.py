@@ -30,12 +30,17 @@ from horovod_dpsgd.script.checks import RuntimeChecks
 from horovod_dpsgd.script.checks.early_evaluation import EarlyEvaluationCheck
 from horovod_dpsgd.script.checks.frozen_base import FrozenBase
 from horovod_dpsgd.script.checks.model_hooks import ModelUsage
+from horovod_dpsgd.script.choice import Choice, Options
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.dcp_callers import StateDictCallers
 from horovod_dpsgd.script.state.state_sync import StateSync, broadcast_state, catch_up
+from horovod_dpsgd.script.step.clipping import ScaledClipping
 from horovod_dpsgd.script.step.late_changes import LateChanges
+from horovod_dpsgd.script.step.link_measurement import LinkMeasurement
 from horovod_dpsgd.script.step.loaded_weights import WeightLoadDetector
+from horovod_dpsgd.script.step.lone_saves import LoneSaves
 from horovod_dpsgd.script.step.publishing import PublishTiming
+from horovod_dpsgd.script.step.report import Report
 from horovod_dpsgd.script.step.skipped_steps import AloneInStep, SkipDetector
 from horovod_dpsgd.script.step.uneven_inputs import UnevenInputs
 from horovod_dpsgd.system import interrupts, processes
@@ -62,11 +67,11 @@ class Participant:
     Args:
         algorithm: Exchanges the weights, and updates them.
         model: The model as the script calls it, with any wrapper such as DDP.
-        job: The group of all processes.
-        ranks: The number of ranks that divide the data.
-        replica: The ranks of this learner.
+        choice: Its options.
+        is_strict: As the optimizer's `strict`.
 
     Attributes:
+        job: The group of all processes.
         run: Returns the optimizer's hooks, or None once the script has dropped the optimizer (see `lifetime`).
         is_published: Whether the algorithm has begun its current step.
         is_stepping: Whether the script has begun it too.
@@ -74,34 +79,36 @@ class Participant:
             early would then be stale.
     """
 
-    def __init__(self, algorithm: Adaptable, model: nn.Module, job: Group, ranks: int, replica: Replica) -> None:
+    def __init__(self, algorithm: Adaptable, model: nn.Module, choice: Choice, is_strict: bool) -> None:
         self.algorithm = algorithm
-        self.job = job
-        self.replica = replica
+        self.choice = choice
+        self.job = job = choice.job.group
         self.run: Callable[[], StepHooks | None] = lambda: None
 
         self.usage = ModelUsage(algorithm, model, self._before_training_pass)
         self.frozen_base = FrozenBase()
         self.timing = PublishTiming(algorithm)
-        self.skips = SkipDetector(algorithm, is_enabled=replica.size == 1 or not processes.is_elastic())
+        self.skips = SkipDetector(algorithm, is_enabled=self.replica.size == 1 or not processes.is_elastic())
         is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())
-        self.state_sync: StateSync = StateSync(algorithm, is_in_training, ranks, self.frozen_base.changed.keys())
+        self.state_sync: StateSync = StateSync(algorithm, is_in_training, choice, self.frozen_base.changed.keys())
         self.uneven_inputs = UnevenInputs(algorithm.learners, partial(_steps_begun, algorithm.model, job))
         self.callers = StateDictCallers(algorithm.learners.fixed_group)
 
         is_first = not self.of_model()  # of the model's optimizers
         if not is_first:
             self.usage.may_warn = False  # one warning for a model is enough
-        self.checks = RuntimeChecks(
-            algorithm,
-            partial(_exchanged, job),
-            self.uneven_inputs.refuse,
-            self.uneven_inputs.has_idle_peers,
-            is_first,
-            job.rank,
-        )
+        inputs = self.uneven_inputs
+        arguments = algorithm, self.usage, partial(_exchanged, job), inputs.refuse, inputs.has_idle_peers
+        self._make_checks = partial(RuntimeChecks, *arguments, is_first, job.rank, is_strict)
+        self.checks = self._make_checks()
         self._early_evaluation = EarlyEvaluationCheck(algorithm, self.usage, is_first)
-        self.observers: list[StepObserver] = list(self.checks.observers)
+        self.report = Report(algorithm, choice, is_first)
+        self.observers: list[StepObserver] = [*self.checks.observers, ScaledClipping(algorithm)]
+        self.observers += [LinkMeasurement(algorithm, choice, self.take_options), self.report]
+        self.lone_saves: LoneSaves | None = None
+        if is_first and _may_save_alone(algorithm):
+            self.lone_saves = LoneSaves(algorithm, self.usage, choice.job)
+            self.observers.append(self.lone_saves)
         if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
             self.observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
 
@@ -114,6 +121,49 @@ class Participant:
         open_in[job].append(self)
         algorithm.learners.whereabouts.of_job.inspect_script = partial(inspect_script, job)
         self.note_new_exchange()
+
+    @property
+    def replica(self) -> Replica:
+        """The ranks of this learner."""
+        return self.algorithm.replica
+
+    # Other options: those of a loaded state or of a running job, or a compression that fits the link
+
+    def take_loaded_options(self) -> None:
+        """Continue with the options of the state that rank 0 has loaded, if any. Collective."""
+        options = self.algorithm.learners.fixed_group.broadcast(self.state_sync.loaded.options)
+        if options:
+            self.take_options(options)
+
+    def take_options(self, options: Options) -> None:
+        """Replace the exchange, and if necessary the ranks of this learner. Collective, before weights are mixed."""
+        algorithm = self.algorithm
+        before = self.choice.current
+        if options == before or not isinstance(algorithm, Decentralized):
+            return
+        self.choice.current = options
+        replica = None
+        if options.ranks_per_learner != before.ranks_per_learner:
+            self.replica.close()
+            replica = self.choice.replica(algorithm.optimizer, algorithm.model)
+
+        algorithm.replace_exchange(self.choice.settings((replica or self.replica).counterparts), replica)
+        if replica:
+            self.usage.note_new_ranks()
+            self.state_sync.positions.divide_among(replica.counterparts)
+        self._replace_checks()
+        for observer in self.observers:
+            observer.note_new_options()
+        self.note_new_exchange()
+
+    def _replace_checks(self) -> None:
+        old = self.checks
+        for observer in old.observers:
+            observer.close()
+            observer.end()
+        self.checks = self._make_checks()
+        self.checks.partners.rates_may_differ = old.partners.rates_may_differ
+        self.observers = [*self.checks.observers, *(each for each in self.observers if each not in old.observers)]
 
     # Publishing the weights. The earlier that happens, the more of the transfer overlaps with the computation.
 
@@ -194,6 +244,7 @@ class Participant:
     def _sync_own_initial_state(self) -> bool:
         # The first call may be in an evaluation under inference mode. Tensors made there cannot be trained.
         with torch.inference_mode(False):
+            self.take_loaded_options()
             kept_by_parameters = self.take_new_parameters()  # a loaded state may concern them, too
             self._early_evaluation.compare(self.algorithm.learners)
             self._broadcast_horovods()
@@ -446,9 +497,10 @@ class Participant:
     def end_step(self, is_updated: bool) -> None:
         """Finish a step. Publish the new weights now if the next forward pass will not do it."""
         self.algorithm.masters.write_back(is_updated)
+        self.checks.partners.rates_may_differ |= not is_updated  # the script may not step its scheduler either
         for observer in self.observers:
             observer.end_step()
-        self.usage.steps += 1
+        self.usage.note_step()
         run = self.run()
         if run:
             run.end_step()
@@ -477,6 +529,7 @@ class Participant:
             together: Whether all learners leave, which makes the call collective. False is for the end of a process
                 without MPI.
         """
+        is_exiting = not together
         self.is_closed = True
         open_in[self.job].remove(self)
         _note_shared_parameters(self.job)
@@ -502,6 +555,17 @@ class Participant:
                     observer.close()
             elif isinstance(self.algorithm, Decentralized) and not self.job.uses_mpi:
                 cast(DPSGD, self.algorithm).exchange.finish_messages()
+        if self.lone_saves and is_exiting:
+            self.lone_saves.wait_for_first()
+        for observer in self.observers:
+            observer.end()
+
+
+def _may_save_alone(algorithm: Adaptable) -> bool:
+    """Return whether the ranks of a fixed group have different weights, and each of them a whole model."""
+    is_fixed_group = not processes.is_elastic()
+    has_several = isinstance(algorithm, Decentralized) and algorithm.counterparts.size > 1
+    return is_fixed_group and has_several and not algorithm.replica.is_sharded
 
 
 def of_model(model: nn.Module, job: Group) -> list[Participant]:

@@ -61,7 +61,8 @@ def kept_by_job(folder: Path) -> dict[str, Any]:
     if not os.path.exists(folder / CONFIG):
         return {}
     stored, _ = recipe_file.read(folder / CONFIG)
-    return {"chat_version": stored.get("chat_version", NEW_CHAT_VERSION)}
+    kept = {key: stored[key] for key in recipe_file.CHANGED_DEFAULTS if key in stored}
+    return kept | {"chat_version": stored.get("chat_version", NEW_CHAT_VERSION)}
 
 
 def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool) -> Recipe:
@@ -89,6 +90,7 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
     begun_with = str(args.output / CONFIG)
     stored = recipe_file.load(begun_with, recipe_folder, {}, elsewhere=True, text=of_job)
     overrides = _overrides(args, stored)
+    is_compression_reopened = False
     if is_elastic():  # its hosts may differ in their devices, and any of them may have stored the recipe
         if overrides.get("device", "auto") != "auto":
             stored.device = overrides["device"]
@@ -97,13 +99,16 @@ def _of_resumed_run(args: argparse.Namespace, recipe_folder: Path, of_job: str) 
         # A fixed group may have made a choice that does not suit an elastic job
         if stored.auto_topology and (stored.auto_keys or stored.topology == Hierarchical.name):
             unchosen = topology_choice.undone(dict(stored))
+            is_compression_reopened = "compression" in unchosen and "compression" not in overrides
             overrides = unchosen | overrides
             stored = stored.model_copy(update=unchosen | {"topology": Matching.name, "auto_topology": True})
     name, text = (args.recipe, "") if args.recipe else (begun_with, of_job)
     recipe = recipe_file.load(name, recipe_folder, overrides, resumed=stored, text=text)
     is_set = overrides.get("compression") == recipe.compression
     is_edited = stored.auto_choice.get("compression", stored.compression) != stored.compression
-    if is_set or is_edited:
+    if is_compression_reopened:
+        topology_choice.unpin_compression(recipe)
+    elif is_set or is_edited:
         topology_choice.pin_compression(recipe)
         stored.compression = recipe.compression
     if overrides.get("topology") == Matching.name:

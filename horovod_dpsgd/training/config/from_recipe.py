@@ -9,13 +9,11 @@ from horovod_dpsgd import algorithms, topology
 from horovod_dpsgd.algorithms import Settings
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.learner.multi_rank import Replicated
-from horovod_dpsgd.algorithms.traffic import auto_topology
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.lamb import LAMB, without_adaptation
 from horovod_dpsgd.training import schedules
-from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.recipe import Recipe
 
 
@@ -61,12 +59,7 @@ def make_algorithm(recipe: Recipe, samples: int, model: torch.nn.Module, learner
     arguments = make_optimizer(recipe, model), model, learners, settings
     if len(ranks[0]) > 1:
         return DPSGD(*arguments, Replicated(*arguments[:3], ranks))
-    algorithm = algorithms.find(recipe.algo)(*arguments)
-    if recipe.ranks_per_learner is None and topology_choice.allows_hierarchical(recipe):
-        setting = "a new run with --topology auto"
-        host_setting = setting if topology_choice.allows_host_learners(recipe) else None
-        auto_topology.suggest(algorithm, setting, host_setting)
-    return algorithm
+    return algorithms.find(recipe.algo)(*arguments)
 
 
 def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int]) -> Settings:
@@ -91,6 +84,7 @@ def make_settings(recipe: Recipe, samples: int, size: int, node_of: Sequence[int
         rescale_updates=recipe.rescale_updates,
         slow_momentum=recipe.slow_momentum,
         damp_gradients=recipe.damp_gradients,
+        scale_clipping=recipe.scale_clipping,
         fp16_gradients=recipe.compression == "fp16",
     )
 

@@ -11,12 +11,13 @@ from horovod_dpsgd.job.elastic.learners import Leader
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.training.config import recipe_yaml
 from horovod_dpsgd.training.config.recipe import FREE, TEXT_KEYS, Recipe, shaping
+from horovod_dpsgd.training.config.recipe_file import CHANGED_DEFAULTS
 
 log = logging.getLogger(__name__)
 
 # These keys may change when a run is resumed. But they decide when learners meet, so a job must agree on them
 MEETING_KEYS = ("epochs", "max_steps", "eval_every", "checkpoint_every", "checkpoint_at_end")
-ADOPTED = (*MEETING_KEYS, "chat_version")  # a host without the run's recipe cannot know that one
+ADOPTED = (*MEETING_KEYS, "chat_version", *CHANGED_DEFAULTS)  # a host without the run's recipe cannot know the others
 # Between the hosts' command lines. For any other key, joining fails
 MAY_DIFFER = FREE | {*ADOPTED, "device", "amp", "compile", "init_from"}
 SETTLED_LATER = {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # so a learner that trains has other values
@@ -53,10 +54,13 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
 def default_folder(job: str, recipe: Recipe) -> Path:
     """Return the run folder of a job without --output. All learners choose the same one, at any time.
 
-    The name is that of format 20, so that a job finds its run after an upgrade. Later keys must be left out of it.
+    The name is that of format 20, so that a job finds its run after an upgrade. Later keys must be left out of it,
+    and the others have that format's defaults.
     """
-    later_keys = {"chat_version", "damp_gradients"}
+    later_keys = {"chat_version", "damp_gradients", "scale_clipping"}
     keys = recipe.model_dump(mode="json", exclude=later_keys) | {"format": 20, "auto_choice": {}}
+    keys["rescale_updates"] &= "rescale_updates" in recipe.model_fields_set
+    keys["auto_topology"] &= not recipe.has_default_topology
     checksum = zlib.crc32((job + recipe_yaml.dump(keys)).encode())
     return Path("runs", f"{recipe.task}-{recipe.algo}-{checksum:x}")
 

@@ -72,6 +72,7 @@ class Recipe(BaseModel):
     _stored_run: Path | None = PrivateAttr(None)
     _is_model_inherited: bool = PrivateAttr(False)
     _is_topology_named: bool = PrivateAttr(False)
+    _has_default_topology: bool = PrivateAttr(False)
     _record_of_job: DataRecord | None = PrivateAttr(None)
     _trained_before: TrainedSamples | None = PrivateAttr(None)
 
@@ -100,7 +101,7 @@ class Recipe(BaseModel):
     power_sgd_rank: int = Field(0, ge=0)  # SSGD under torchrun: PyTorch's PowerSGD sends gradients of this rank
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
     mix_moments: bool = False  # DPSGD: average momentum, or Adam's moments, like the weights
-    ranks_per_learner: int | Literal["host"] | None = None  # DPSGD: these average their gradients; null: 1, with a hint
+    ranks_per_learner: int | Literal["host"] | None = None  # DPSGD: these average their gradients; null: 1, or a choice
     shard_model: bool = False  # FSDP2 divides the model among a learner's ranks, by default those of a host
 
     # The ways of averaging, which `Mixing` describes and checks
@@ -124,10 +125,11 @@ class Recipe(BaseModel):
     exempt_vectors: bool | None = None  # biases and normalization weights, from weight decay and LAMB's trust ratio;
     # null: under LAMB alone
     betas: tuple[Fraction, Fraction] = (0.9, 0.999)
-    rescale_updates: bool = False  # DPSGD, AD-PSGD: adam, adamw and lamb take steps as long as SSGD's; else no effect
+    rescale_updates: bool = True  # DPSGD, AD-PSGD: adam, adamw and lamb take steps as long as SSGD's; else no effect
     slow_momentum: bool = False  # with rescale_updates, for adam and adamw: less drift between learners in long runs
     damp_gradients: bool = True  # with rescale_updates: damp each matrix's gradient along its sharpest directions
     clip_norm: float | None = Field(None, gt=0)  # maximum gradient norm; DPSGD clips each learner's own gradient
+    scale_clipping: bool = True  # DPSGD, AD-PSGD: multiply clip_norm by the square root of the number of learners
 
     # Batch size, length and learning rate schedule
     batch_size: int = Field(gt=0)  # global: of all learners together
@@ -295,6 +297,15 @@ class Recipe(BaseModel):
         self._is_topology_named = value
 
     @property
+    def has_default_topology(self) -> bool:
+        """Whether neither the recipe's file nor the command has that key."""
+        return self._has_default_topology
+
+    @has_default_topology.setter
+    def has_default_topology(self, value: bool) -> None:
+        self._has_default_topology = value
+
+    @property
     def mixing(self) -> Mixing:
         if self.compression == "fp16":  # it applies to gradients
             return Mixing.among(vars(self) | {"compression": "none"})
@@ -347,6 +358,8 @@ class Recipe(BaseModel):
             raise ValueError(reason)
         if ranks not in (None, 1) and not (self.may_have_several_ranks or self.shard_model):
             raise ValueError("ranks_per_learner is for algo dpsgd, without mix_moments and diagnostics")
+        if self.compression == "auto" and not asynchronous:
+            raise ValueError('compression "auto" is for algo adpsgd: with topology auto, other runs measure their link')
         if self.mixing_delay >= self.local_steps:
             raise ValueError(f"mixing_delay must be below local_steps, which is {self.local_steps}")
         if self.outer_lr is not None and not self.mix_after_update:

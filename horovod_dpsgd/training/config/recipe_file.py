@@ -9,6 +9,7 @@ from typing import Any
 from pydantic import ValidationError
 
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.topology import AUTO
 from horovod_dpsgd.training.config import recipe_yaml, topology_choice
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe, is_model_file, model_identity
 from horovod_dpsgd.training.storage import upgrade
@@ -18,8 +19,9 @@ WARMUPS = {"warmup", "warmup_epochs"}
 LORA = ("lora_alpha", "lora_dropout", "use_rslora", "use_dora", "init_lora_weights")  # these name no layers
 # The model_options that apply to any model of a task
 TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
+CHANGED_DEFAULTS = ("rescale_updates", "scale_clipping")  # earlier releases had these off
 # A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
-SETTLED = ("legacy", "data_version", "chat_version", "device", "fast_kernels", "compression")
+SETTLED = ("legacy", "data_version", "chat_version", "device", "fast_kernels", "compression", *CHANGED_DEFAULTS)
 
 
 def load(
@@ -37,6 +39,7 @@ def load(
       warmup_epochs, and for lr and lr_scale. A decay without milestones drops the file's decay_epochs.
     * lr_scale and synthetic_lr are not Recipe fields: one multiplies base_lr, the other is lr for synthetic data.
     * Nor is default_decay_gamma. It is decay_gamma for the file's own decay, and not for one that overrides it.
+    * The default topology is "auto".
     * The device "auto" leaves that key unset. A resumed run then keeps its device.
     * If the file's lr is base_lr by linear scaling, another batch size changes it.
     * An overridden batch_size or accumulate is final: it drops min_rank_batch or auto_accumulate.
@@ -63,7 +66,6 @@ def load(
     is_of_a_run = path.name == "config.yaml" or "format" in keys  # a copy under another name has that key too
     names_compression = "compression" in overrides or topology_choice.names_compression(keys)
     is_none_in_file = not is_of_a_run and keys.get("compression") == "none"
-    may_hide_none = topology_choice.may_hide_named_none(keys)
     if is_new_run or (resumed and topology_choice.has_other_choice(keys, resumed)):
         keys.update(topology_choice.undone(keys))
     synthetic_lr = keys.pop("synthetic_lr", None)
@@ -88,6 +90,8 @@ def load(
         keys.pop("enough_steps", None)
     for key, value in overrides.items():
         keys[key] = _merged(keys.get(key), value)
+    has_default_topology = "topology" not in keys
+    keys.setdefault("topology", AUTO)
     if keys.get("device") == "auto":
         del keys["device"]
     if "batch_size" in overrides:
@@ -102,8 +106,9 @@ def load(
     if resumed:
         _keep_settled(keys, resumed)
     recipe = _validated(keys, places, elsewhere)
+    recipe.has_default_topology = has_default_topology
     recipe.is_model_inherited = recipe.has_model_file and is_of_a_run and "model" not in overrides
-    if is_new_run and recipe.auto_topology and not (names_compression or may_hide_none):
+    if is_new_run and recipe.auto_topology and not names_compression:
         topology_choice.unpin_compression(recipe)
     if resumed and is_none_in_file and recipe.compression == "none":
         topology_choice.pin_compression(recipe)

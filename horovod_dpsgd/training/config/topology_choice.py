@@ -26,19 +26,10 @@ These are all transitions, in the order in which a job passes them. Without `aut
       if `depends_on_link`          take_compression       open    open    the compression, and with it `doubling`
                                     conclude               open    chosen
 
-A resume that names a topology neither reopens nor settles. An elastic job stays open, and so trains with `matching`.
+A resume that names a topology neither reopens nor settles. An elastic job stays open, and its optimizer chooses.
 
-`settle` chooses nothing on one host, below a million trained weights, and with `adpsgd`, `outer_lr`, `mix_moments` or
-several `ranks_per_learner`. Otherwise it takes the first row that applies. Adam stands for Adam, AdamW and LAMB without
-`diagnostics`. Three or more learners of the first two rows take `doubling`, if the compression is a number.
-
-    hosts                                  a learner is    topology      compression: provisional, least
-    Adam, all have a multiple of g ranks   g > 1 ranks     matching      16, 7
-    Adam, all have one rank                a rank          matching      none, none
-    any has one rank                       a rank          matching      none, none
-    others                                 a rank          hierarchical  4, 4
-
-The two rows that begin without compression keep a "none" that `auto_choice` lacks: the user may have named it.
+`settle` stores the choice of `auto_topology.choose`. Its compression is provisional, and pairs of single ranks begin
+without any, since a fast link carries their whole weights. Asynchronous pairs follow their links by themselves.
 """
 
 import math
@@ -49,9 +40,12 @@ from typing import Any
 from pydantic import ValidationError
 from torch import nn
 
+from horovod_dpsgd.algorithms import ALGORITHMS
 from horovod_dpsgd.algorithms.traffic import auto_topology
+from horovod_dpsgd.job import subgroups
 from horovod_dpsgd.job.placement import Placement
 from horovod_dpsgd.mixing import Compression
+from horovod_dpsgd.system.processes import is_elastic
 from horovod_dpsgd.topology import AUTO, Doubling, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
 from horovod_dpsgd.training.storage.upgrade import UNMEASURED
@@ -70,7 +64,7 @@ def settle(recipe: Recipe, model: nn.Module, node_of: Sequence[int]) -> None:
     """
     if not _is_open(recipe):
         return
-    if _has_pairs_of_ranks(recipe):
+    if _has_chosen_pairs(recipe) and "ranks_per_learner" not in recipe.auto_keys:
         _choose_anew(recipe, node_of, sum(p.numel() for p in model.parameters() if p.requires_grad))
     _choose_pairs(recipe, node_of)
 
@@ -81,8 +75,24 @@ def depends_on_link(recipe: Recipe, hosts: Placement) -> bool:
 
 
 def follows_link(recipe: Recipe, hosts: Placement) -> bool:
-    """Return whether the user has left the compression between these hosts to the run."""
-    return recipe.auto_topology and "compression" in recipe.auto_keys and hosts.nodes > 1
+    """Return whether the run fits its compression to the link between these hosts, which takes collective calls."""
+    is_left = recipe.auto_topology and "compression" in recipe.auto_keys
+    return is_left and hosts.nodes > 1 and not (ALGORITHMS[recipe.algo].asynchronous or is_elastic())
+
+
+def left_to_optimizer(recipe: Recipe) -> dict[str, Any]:
+    """Return the topology for the optimizer of an elastic job, and a compression of None if that is open."""
+    if not recipe.auto_topology:
+        return {"topology": recipe.topology}
+    return {"topology": AUTO} if _has_named_compression(recipe) else {"topology": AUTO, "compression": None}
+
+
+def take_from_optimizer(recipe: Recipe, topology: str, compression: Compression) -> None:
+    """Store what the optimizer of an elastic job has made of `left_to_optimizer`."""
+    if topology != recipe.topology:
+        _store(recipe, topology=topology)
+    if compression != recipe.compression:
+        _store(recipe, compression=compression)
 
 
 def take_compression(recipe: Recipe, compression: Compression, node_of: Sequence[int]) -> None:
@@ -120,25 +130,24 @@ def _chosen_ranks(recipe: Recipe) -> int | None:
     return None
 
 
-def _has_pairs_of_ranks(recipe: Recipe) -> bool:
-    """Return whether each rank is a learner with single partners, and the user has not asked for these."""
-    is_own_doubling = recipe.topology == recipe.auto_choice.get("topology") == Doubling.name
-    return "ranks_per_learner" not in recipe.auto_keys and (recipe.topology == Matching.name or is_own_doubling)
+def _has_named_compression(recipe: Recipe) -> bool:
+    is_default = "compression" in recipe.auto_choice or "compression" not in recipe.model_fields_set
+    return recipe.compression != "none" or not is_default
+
+
+def _has_chosen_pairs(recipe: Recipe) -> bool:
+    """Return whether learners have single partners, and the user has not asked for these."""
+    return recipe.topology == Matching.name or recipe.topology == recipe.auto_choice.get("topology") == Doubling.name
+
+
+def _ranks_of_learner(recipe: Recipe, node_of: Sequence[int]) -> int | None:
+    return len(subgroups.members(node_of, recipe.ranks_per_learner)[0]) if recipe.ranks_per_learner else None
 
 
 def _choose_pairs(recipe: Recipe, node_of: Sequence[int]) -> None:
-    ranks_per_learner = _chosen_ranks(recipe)
-    if ranks_per_learner:
-        _store(recipe, topology=auto_topology.between_hosts(len(node_of) // ranks_per_learner, recipe.mixing))
-    elif "compression" in recipe.auto_keys and _has_pairs_of_ranks(recipe):
-        _store(recipe, topology=_between_ranks(recipe, node_of))
-
-
-def _between_ranks(recipe: Recipe, node_of: Sequence[int]) -> str:
-    """Return the topology for pairs of single ranks. Where each is a host, it is that of host learners."""
-    if len(set(node_of)) == len(node_of) and allows_host_learners(recipe):
-        return auto_topology.between_hosts(len(node_of), recipe.mixing)
-    return Matching.name
+    if _chosen_ranks(recipe) or (recipe.auto_keys and _has_chosen_pairs(recipe)):
+        learners = len(node_of) // (_ranks_of_learner(recipe, node_of) or 1)
+        _store(recipe, topology=auto_topology.pairs(learners, recipe.mixing.compression))
 
 
 def _choose_anew(recipe: Recipe, node_of: Sequence[int], weights: int) -> None:
@@ -154,43 +163,28 @@ def _choose_anew(recipe: Recipe, node_of: Sequence[int], weights: int) -> None:
 
 def _choose(recipe: Recipe, node_of: Sequence[int], weights: int) -> dict[str, Any]:
     """Return the keys that "auto" changes. It never changes the user's own `compression` or `ranks_per_learner`."""
-    if recipe.shard_model:  # `hierarchical` needs a whole model on each rank
-        unsharded = _choose(recipe.model_copy(update={"shard_model": False}), node_of, weights)
-        return {} if unsharded.get("topology") == Hierarchical.name else unsharded
-    sizes = Counter(node_of).values()
-    if len(sizes) == 1 or weights < auto_topology.MIN_WEIGHTS or not allows_hierarchical(recipe):
+    if "topology" not in ALGORITHMS[recipe.algo].takes or not node_of:
         return {}
+    compression = recipe.mixing.compression if _has_named_compression(recipe) else None
+    named = auto_topology.Named(None, compression, _ranks_of_learner(recipe, node_of))
+    is_sgd = recipe.optimizer == "sgd" and not recipe.shard_model  # the shards of a host are one learner anyway
+    job = auto_topology.Job(node_of, weights, is_sgd, is_backward_collective=True)
+    chosen = auto_topology.choose(named, job, lambda traffic: _is_valid_with(recipe, **traffic._asdict()))
 
-    if allows_host_learners(recipe) and math.gcd(*sizes) > 1:
+    choice: dict[str, Any] = {"topology": chosen.topology}
+    if chosen.ranks_per_learner > 1 and not named.ranks_per_learner:
         # A number, and not "host": the learners then stay the same if the run resumes on other hosts
-        choice: dict[str, Any] = {"ranks_per_learner": math.gcd(*sizes)}
-        if recipe.compression == "none":
-            choice["compression"] = auto_topology.HOST_COMPRESSION
-        return choice
-
-    if min(sizes) == 1:
-        if recipe.compression == "none" and "compression" in recipe.auto_choice:
-            return {"compression": "none"}  # until the link has been measured
-        return {"topology": _between_ranks(recipe, node_of)}
-
-    if recipe.compression == "none":
-        return {"topology": Hierarchical.name, "compression": auto_topology.COMPRESSION}
-    # In random pairs every rank sends a message, so with a mild compression a host would send more than by default
-    if not isinstance(recipe.compression, str) and recipe.compression / max(sizes) < auto_topology.COMPRESSION:
-        return {"topology": Hierarchical.name}
-    return {}
+        choice["ranks_per_learner"] = chosen.ranks_per_learner
+    if chosen.compression != "none" and not named.compression:
+        choice["compression"] = _provisional(recipe, chosen)
+    return choice
 
 
-def allows_host_learners(recipe: Recipe) -> bool:
-    """Return whether "auto" may make each host one learner. SGD would lose its stability with so few learners."""
-    if recipe.optimizer == "sgd" or recipe.ranks_per_learner is not None:
-        return False
-    return _is_valid_with(recipe, topology=Matching.name, ranks_per_learner="host")
-
-
-def allows_hierarchical(recipe: Recipe) -> bool:
-    """Return whether the recipe's other keys work with the compressed topology `hierarchical`."""
-    return _is_valid_with(recipe, topology=Hierarchical.name, compression=auto_topology.COMPRESSION)
+def _provisional(recipe: Recipe, chosen: auto_topology.Traffic) -> Compression:
+    if ALGORITHMS[recipe.algo].asynchronous:
+        return "auto"
+    is_pair_of_ranks = chosen.ranks_per_learner == 1 and chosen.topology != Hierarchical.name
+    return "none" if is_pair_of_ranks else chosen.compression
 
 
 def _is_valid_with(recipe: Recipe, **changes: Any) -> bool:
@@ -260,12 +254,6 @@ def names_compression(keys: Mapping[str, Any]) -> bool:
     choice = keys.get("auto_choice")
     chosen = choice.get("compression") if isinstance(choice, dict) else None
     return "compression" in keys and keys["compression"] != chosen
-
-
-def may_hide_named_none(keys: Mapping[str, Any]) -> bool:
-    """Return whether a run's hosts had several ranks each. Its compression has then replaced even a named "none"."""
-    choice = keys.get("auto_choice")
-    return isinstance(choice, dict) and ("ranks_per_learner" in choice or choice.get("topology") == Hierarchical.name)
 
 
 def has_other_choice(keys: Mapping[str, Any], stored: Recipe) -> bool:

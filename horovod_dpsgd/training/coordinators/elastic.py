@@ -18,7 +18,7 @@ from horovod_dpsgd.mixing import refusal
 from horovod_dpsgd.script.elastic.run import ElasticRun
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state.registered import pack_json, unpack_json
-from horovod_dpsgd.training.config import job_recipe
+from horovod_dpsgd.training.config import job_recipe, topology_choice
 from horovod_dpsgd.training.config.from_recipe import make_optimizer, make_settings
 from horovod_dpsgd.training.config.recipe import Recipe, shaping
 from horovod_dpsgd.training.coordinators.attendance import Attendance
@@ -67,21 +67,25 @@ class ElasticCoordinator(Coordinator):
         learners.fixed_group.without_timeout().by_first(
             lambda: run_folder.write_start(state.folder, recipe, task, model)
         )
+        mixing = vars(make_settings(recipe, task.samples, learners.size, learners.node_of).mixing)
         self.optimizer = DecentralizedOptimizer(
             make_optimizer(recipe, model),
             model,
-            topology=recipe.topology,
             seed=recipe.seed,
             stall_timeout=recipe.stall_timeout,
             asynchronous=ALGORITHMS[recipe.algo].asynchronous,
             rescale_updates=recipe.rescale_updates,
             slow_momentum=recipe.slow_momentum,
             damp_gradients=recipe.damp_gradients,
+            scale_clipping=recipe.scale_clipping,
             ranks_per_learner=recipe.ranks_per_learner,
             local_checkpoints=recipe.local_checkpoints,
-            **vars(make_settings(recipe, task.samples, learners.size, learners.node_of).mixing),
+            **mixing | topology_choice.left_to_optimizer(recipe),
         )
+        self.optimizer.participant.report.is_enabled = False  # the run has its own log
         self.algorithm = self.optimizer.algorithm
+        # A resume may change the compression. The optimizer checks that the learners of a running job agree on it
+        self._shaping_keys = shaping(recipe.model_dump(mode="json"), job_recipe.MAY_DIFFER | {"compression"})
         self._run = cast(ElasticRun, self.optimizer._run)
         self._run.require_equal(consistency.code_digests())
         self._run.require_equal(same_base.digests(recipe, task))
@@ -107,6 +111,8 @@ class ElasticCoordinator(Coordinator):
         with suppress(_NoFinalCheckpoint), checkpointing:
             state.step = self._logged = self.optimizer.steps_taken
             self._attendance.begin(state.step)
+            options = self.optimizer.participant.choice.current  # the job's, now that this learner has joined
+            topology_choice.take_from_optimizer(recipe, options.topology, options.compression)
             ranks = self.learners.fixed_group.without_timeout()
             ranks.by_first(lambda: run_folder.write_recipe(state.folder, recipe, self.task))
             if not state.is_at_end:
@@ -254,7 +260,7 @@ class ElasticCoordinator(Coordinator):
             "step": min(self.state.step, self.state.total_steps),  # a learner that joins in the last step passes it
             "metrics": pack_json(self._metrics),
             "classes": pack_json(self.task.class_names),
-            "recipe": self._shaping_keys(),
+            "recipe": self._shaping_keys,
             "data": self.task.known_by(),
             "base": pack_json(self._base),
             "attendance": self._attendance.state_dict(),
@@ -264,7 +270,7 @@ class ElasticCoordinator(Coordinator):
         """Raises UserError if the checkpoint or the running job has another recipe, base model or data."""
         left_out = self.optimizer.participant.state_sync.saved_weights.expected
         saved = upgrade.elastic_state(saved, {name: left_out[name] for name in self._base if name in left_out})
-        for key, value in self._shaping_keys().items():
+        for key, value in self._shaping_keys.items():
             if saved["recipe"].get(key, value) != value:
                 raise RecipeError(f"the run has {key} {saved['recipe'][key]!r}, but this host has {value!r}")
         self.state.check_resume("the job's state", saved["step"], saved["data"], unpack_json(saved["classes"]))
@@ -274,10 +280,6 @@ class ElasticCoordinator(Coordinator):
         self._metrics = unpack_json(saved["metrics"])
         self.state.measured.take()  # those losses are of the weights that were just replaced
         self._close_log()
-
-    def _shaping_keys(self) -> dict[str, Any]:
-        # A resume may change the compression. The optimizer checks that the learners of a running job agree on it
-        return shaping(self.recipe.model_dump(mode="json"), job_recipe.MAY_DIFFER | {"compression"})
 
     # The job
 

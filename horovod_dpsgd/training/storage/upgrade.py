@@ -73,6 +73,7 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         20: _recipe_to_20,
         22: _recipe_to_22,
         25: _recipe_to_25,
+        26: _adding(rescale_updates=False, scale_clipping=False),
     }
     return _apply(steps, keys, origin)
 
