@@ -1,4 +1,4 @@
-"""Train a small GPT on the bytes of a text file, by steps, with Muon and AdamW. It needs PyTorch 2.9 or newer.
+"""Train a small GPT on the bytes of a text file, by steps, with Muon and AdamW.
 
     horovod-dpsgd elastic --learners 4 examples/gpt.py TEXT [--steps 600] [--accumulate 2] [--folder runs/gpt]
 

@@ -9,9 +9,9 @@ import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from numbers import Integral, Real
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal
 
-Compression: TypeAlias = Literal["none", "bfloat16", "auto"] | float
+type Compression = Literal["none", "bfloat16", "auto"] | float
 
 
 @dataclass(frozen=True)

@@ -44,7 +44,7 @@ class Entry:
     listed: list[str]
 
     @classmethod
-    def of(cls, words: str) -> "Entry":
+    def of(cls, words: str) -> Entry:
         """Return the entry for a dotted name, which may be followed by names of members."""
         dotted_name, *listed = words.split()
         module, _, name = dotted_name.rpartition(".")
@@ -94,12 +94,12 @@ def parameters(function: ast.FunctionDef) -> list[str]:
     positional = arguments.posonlyargs + arguments.args
     defaults: list[ast.expr | None] = [None] * (len(positional) - len(arguments.defaults))
     defaults += arguments.defaults
-    result = list(map(written, positional, defaults))
+    result = list(map(written, positional, defaults, strict=True))
     if arguments.vararg:
         result.append(f"*{written(arguments.vararg)}")
     elif arguments.kwonlyargs:
         result.append("*")
-    result += map(written, arguments.kwonlyargs, arguments.kw_defaults)
+    result += map(written, arguments.kwonlyargs, arguments.kw_defaults, strict=True)
     if arguments.kwarg:
         result.append(f"**{written(arguments.kwarg)}")
     return [parameter.replace("'", '"') for parameter in result if parameter not in ("self", "cls")]

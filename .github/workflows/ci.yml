@@ -11,11 +11,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        include:
-          - {python: "3.11", mpi: openmpi}
-          - {python: "3.10", mpi: openmpi}
-          - {python: "3.13", mpi: openmpi}
-          - {python: "3.11", mpi: mpich}
+        mpi: [openmpi, mpich]
     env:
       MPI: ${{ matrix.mpi }}
       OMPI_ALLOW_RUN_AS_ROOT: 1
@@ -24,53 +20,33 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: requirements.txt
       - uses: actions/cache@v5
         with:
           path: ~/.cache/horovod_dpsgd/wheels
-          key: horovod-${{ matrix.python }}-${{ matrix.mpi }}-${{ hashFiles('patches/*.patch', 'requirements.txt', 'tools/bootstrap.py') }}
+          key: horovod-${{ matrix.mpi }}-${{ hashFiles('.python-version', 'patches/*.patch', 'requirements.txt', 'tools/bootstrap.py') }}
       # the tests that emulate two hosts need namespaces, which an ordinary user may not make here by default
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0 || true
       - run: sudo .ci/run packages
       - run: .ci/run tests
-      - if: matrix.python == '3.11' && matrix.mpi == 'openmpi'
+      - if: matrix.mpi == 'openmpi'
         run: .ci/run nccl
       # Only root gets a real sshd and Slurm on the emulated hosts
-      - if: matrix.python == '3.11' && matrix.mpi == 'openmpi'
+      - if: matrix.mpi == 'openmpi'
         run: sudo -E env "PATH=$PWD/.venv/bin:$PATH" python -m pytest tests/two_hosts
 
   # A runner's 14 GB of disk do not hold a second PyTorch with CUDA
   oldest-torch:
     runs-on: ubuntu-latest
     timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.10", "3.11"]
     steps:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: .ci/run oldest-torch
-
-  # The other Pythons that setup.cfg claims: the library with the newest PyTorch, without Horovod
-  library:
-    runs-on: ubuntu-latest
-    timeout-minutes: 30
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.12", "3.14", "3.15"]
-    steps:
-      - uses: actions/checkout@v5
-      - uses: actions/setup-python@v6
-        with:
-          python-version: ${{ matrix.python }}
-          allow-prereleases: true
-      - run: make test-torch
 
   docs:
     runs-on: ubuntu-latest
@@ -79,7 +55,7 @@ jobs:
       - uses: actions/checkout@v5
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.11"
+          python-version-file: .python-version
       - run: make docs
       - uses: actions/upload-artifact@v6
         with:

@@ -87,8 +87,8 @@ class SpeechTask(ChecksummedTask):
         split: The split of these data to score.
     """
 
-    train: "SubSequences | RandomSpeech"
-    heldout: "SubSequences | RandomSpeech"
+    train: SubSequences | RandomSpeech
+    heldout: SubSequences | RandomSpeech
     prepared: Prepared | None = None  # None for synthetic speech
     own_network: OwnNetwork | None = None  # if the model is FILE.py:NAME
     silence: Tensor | None = None  # whether each state is silence, bool [K]

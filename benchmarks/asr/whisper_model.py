@@ -84,7 +84,7 @@ class Whisper:
         self.limits = Limits(extractor.sampling_rate, extractor.n_samples, generation.max_new_tokens - 1)
 
     @classmethod
-    def read(cls, name: str, language: str | None, may_fetch: bool, say: Callable[[str], None]) -> "Whisper":
+    def read(cls, name: str, language: str | None, may_fetch: bool, say: Callable[[str], None]) -> Whisper:
         """Read a Whisper from the hub or a folder. Raises RecipeError for another model, or an unknown language."""
         config = pretrained.read("AutoConfig", name, may_fetch)
         if config.model_type != "whisper":
@@ -101,7 +101,7 @@ class Whisper:
         return cls(processor, generation)
 
     @classmethod
-    def saved(cls, folder: Path) -> "Whisper":
+    def saved(cls, folder: Path) -> Whisper:
         """Read what `save_config` has written."""
         processor = pretrained.read("WhisperProcessor", str(folder), may_fetch=False)
         return cls(processor, pretrained.read("GenerationConfig", str(folder), may_fetch=False))

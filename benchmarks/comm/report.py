@@ -70,7 +70,7 @@ def over_local(row: Row) -> str:
 
 
 def exchange(measured: Measured) -> str:
-    return "\n\n".join([EXCHANGES, *map(_exchange_of, measured, measured.values())])
+    return "\n\n".join([EXCHANGES, *map(_exchange_of, measured, measured.values(), strict=True)])
 
 
 def _exchange_of(job: Job, measured: Lines) -> str:

@@ -7,13 +7,10 @@ import os
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 from horovod_dpsgd.errors import DataError
 
 log = logging.getLogger(__name__)
-
-Found = TypeVar("Found")
 
 
 def cache_folder(kind: str) -> Path:
@@ -31,7 +28,9 @@ def key_of(state: object) -> str:
     return hashlib.sha256(repr(state).encode()).hexdigest()[:16]
 
 
-def load_or_create(folder: Path, find: Callable[[], Found | None], make: Callable[[], None], writing: str) -> Found:
+def load_or_create[Found](
+    folder: Path, find: Callable[[], Found | None], make: Callable[[], None], writing: str
+) -> Found:
     """Return what `find` loads from a cache folder. On a cache miss (None), call `make` first.
 
     If several processes call this together, one runs `make` and the others wait. Raises DataError as `locked` does,

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import cache, partial
 from itertools import islice
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from benchmarks.common.loading import splits, tables, unpacking
 from benchmarks.common.loading.columns import Columns
@@ -23,7 +23,6 @@ from horovod_dpsgd.terminal.progress import say
 SORTED_AT_ONCE = 100_000  # names of a folder. A larger one is sorted in parts, which bounds the memory
 LISTS = (*TABLES, ".txt", ".lst")
 NOTES = (*LISTS, ".lab", ".md", ".log", ".xml", ".yaml", ".py", ".ipynb")  # these are never images or recordings
-Input = TypeVar("Input")
 
 
 class Sample(NamedTuple):
@@ -41,7 +40,7 @@ class Sample(NamedTuple):
     columns: Mapping[str, str] = {}
 
 
-def read(
+def read[Input](
     request: Request, in_file: Callable[[Path], Iterator[Input]], is_note: Callable[[Path], bool]
 ) -> Iterator[Input]:
     """Yield the inputs in the named files, and in all files below the named folders except for notes.

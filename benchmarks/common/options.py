@@ -2,7 +2,7 @@
 
 import inspect
 from collections.abc import Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, ValidationError, create_model
 
@@ -18,10 +18,7 @@ class Options(BaseModel):
     model_config = ConfigDict(extra="forbid", strict=True, allow_inf_nan=False, frozen=True, protected_namespaces=())
 
 
-Kind = TypeVar("Kind", bound=Options)
-
-
-def parse(kind: type[Kind], key: str, options: dict[str, Any]) -> Kind:
+def parse[Kind: Options](kind: type[Kind], key: str, options: dict[str, Any]) -> Kind:
     """Return the `options` under the recipe key `key`. Raises RecipeError that names every invalid option."""
     try:
         return kind.model_validate(options)

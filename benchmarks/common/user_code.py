@@ -84,7 +84,7 @@ class UserCode:
         """Turn an exception of the user's code into one line, which says where in the file it was raised."""
         try:
             yield
-        except (UserError, torch.cuda.OutOfMemoryError):
+        except UserError, torch.cuda.OutOfMemoryError:
             raise
         except Exception as error:
             frames = [frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename == str(self.file)]

@@ -22,7 +22,7 @@ IMPORT_MACHINERY = ("importlib._bootstrap", "importlib.metadata", "linecache")  
 SYSTEM_FOLDERS = ("/proc", "/sys", "/dev", "/etc")
 CACHE_VARIABLES = ("XDG_CACHE_HOME", "HF_HOME", "HF_HUB_CACHE", "TORCH_HOME")
 
-_watchers: list["UserFiles"] = []
+_watchers: list[UserFiles] = []
 
 
 class Module(NamedTuple):

@@ -44,7 +44,7 @@ class Placement:
     way: Way
 
     @classmethod
-    def of(cls, file: Path, way: Way) -> "Placement":
+    def of(cls, file: Path, way: Way) -> Placement:
         """Raises SyntaxError if the file is no Python code."""
         packages = list(takewhile(_is_package, file.parents))
         depth = _package_depth(file, len(packages))
@@ -83,7 +83,7 @@ class Placement:
             elif self.way is Way.SCRIPT:
                 sys.meta_path.append(_LastResort([*map(str, self.roots[1:]), *programs]))
             module = self._import()
-        except (Exception, SystemExit):
+        except Exception, SystemExit:
             self._unload(sys.modules.keys() - loaded)
             sys.path[:] = path
             sys.meta_path[:] = [each for each in sys.meta_path if each in finders or not isinstance(each, _LastResort)]

@@ -94,7 +94,7 @@ class Workers:
             raise RuntimeError(f"a DataLoader worker exited unexpectedly while it sent a batch ({error})") from error
         self._idle.append((loader, sampler))
 
-    def _make_loader(self, decoder: Dataset) -> tuple[DataLoader, "_Requests"]:
+    def _make_loader(self, decoder: Dataset) -> tuple[DataLoader, _Requests]:
         sampler = _Requests()
         loader: DataLoader = DataLoader(
             decoder,

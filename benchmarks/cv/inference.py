@@ -8,7 +8,7 @@ from dataclasses import replace
 from functools import cached_property
 from itertools import islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -39,7 +39,6 @@ from horovod_dpsgd.training.storage.data_record import DataRecord, are_complete,
 from horovod_dpsgd.training.storage.export import model_folder, saved_model
 from horovod_dpsgd.training.task import to_device
 
-Tag = TypeVar("Tag")
 PACKED = ("*-ubyte*", "*_batch")  # the files of MNIST and CIFAR-10
 STORED_RANGE = re.compile(r"(integers|floats)=Range\(black=([^,]+), white=([^)]+)\)")
 
@@ -189,9 +188,9 @@ class ImageClassifier(RecordedClassifier):
         for logits, samples in self._classify(files, request.skip):
             names = [{"file": sample.name} for sample in samples]
             predictions = classification.predictions(names, logits, self._classes, request.top)
-            yield from map(inputs.with_cells, predictions, (sample.cells for sample in samples))
+            yield from map(inputs.with_cells, predictions, (sample.cells for sample in samples), strict=False)
 
-    def _classify(
+    def _classify[Tag](
         self, files: Iterator[tuple[Path, Tag]], skip: Callable[[str], None]
     ) -> Iterator[tuple[Tensor, list[Tag]]]:
         """Yield batches of logits, with the tags of their files. Threads decode the next batches meanwhile."""

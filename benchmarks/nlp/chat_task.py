@@ -54,7 +54,7 @@ class MicroBatch(NamedTuple):
     targets: Tensor
 
     @classmethod
-    def of(cls, batch: Batch) -> "MicroBatch":
+    def of(cls, batch: Batch) -> MicroBatch:
         """Convert a batch of `ChatTask`, unless it is converted already."""
         if isinstance(batch, cls):
             return batch

@@ -48,5 +48,5 @@ def listing(results: Path) -> str:
         runs = f"{len(experiment.jobs('cpu', [0])):2} / {len(experiment.jobs('paper', [0])):2}"
         lines.append((name, experiment.cost, runs, ", ".join(folders) or "-", experiment.description))
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
-    rows = ["  ".join(map(str.ljust, line, widths)).rstrip() for line in lines]
+    rows = ["  ".join(map(str.ljust, line, widths, strict=True)).rstrip() for line in lines]
     return "\n".join([*rows, "", EXPLAINED])

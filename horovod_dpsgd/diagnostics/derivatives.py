@@ -52,7 +52,7 @@ def twice_differentiable() -> Iterator[None]:
     It then uses no fused kernels (attention, recurrent networks) and no compiled network: these have no second
     derivative.
     """
-    compiled = "torch._dynamo" in sys.modules and hasattr(torch.compiler, "set_stance")  # from PyTorch 2.6 on
+    compiled = "torch._dynamo" in sys.modules
     with (
         torch.compiler.set_stance("force_eager") if compiled else nullcontext(),
         sdpa_kernel(SDPBackend.MATH),

@@ -47,7 +47,8 @@ def check_training(title: str, nbytes: int, device: str, ranks: int, repeat: boo
     learner, rank = divmod(dpsgd.rank(), ranks)
     noise = torch.randn(TENSORS, max(nbytes // 4 // TENSORS, 2**12), generator=torch.Generator().manual_seed(learner))
     gradient = noise + 2 * rank - (ranks - 1)  # these offsets cancel only if the learner averages its gradients
-    train = partial(_train, gradient, STEPS if options else PLAIN_STEPS, options | {"ranks_per_learner": ranks})
+    named = {"topology": "matching", "ranks_per_learner": ranks} | options  # so that nothing else is chosen
+    train = partial(_train, gradient, STEPS if options else PLAIN_STEPS, named)
 
     def distance(first: Tensor, second: Tensor) -> float:
         return float(job.mean_of(float((first - second).square().mean())) ** 0.5)

@@ -132,7 +132,7 @@ def _exit_status(state: int) -> int | None:
     """Return the launcher's exit status, or None while it runs. One that has left none counts as killed."""
     try:
         os.lockf(state, os.F_TEST, 0)
-    except (BlockingIOError, PermissionError):
+    except BlockingIOError, PermissionError:
         return None
     return int(_read(state).get("status", 128 + signal.SIGKILL))
 
@@ -214,7 +214,7 @@ def resolve(name: str) -> str | None:
     """Return the IP address of a name, or None if it has none."""
     try:
         return str(min(socket.getaddrinfo(name, None))[4][0])  # IPv4 comes first
-    except (socket.gaierror, UnicodeError):
+    except socket.gaierror, UnicodeError:
         return None
 
 

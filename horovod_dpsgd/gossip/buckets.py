@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import zip_longest
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -11,8 +10,6 @@ from torch import Tensor
 from horovod_dpsgd.gossip.blocks import cut
 from horovod_dpsgd.job.groups import Done, Group
 from horovod_dpsgd.parameters import ALIGNMENT, copy_by_dtype
-
-Item = TypeVar("Item")
 
 
 def in_buckets(tensors: Sequence[Tensor], limit: int, dtype: torch.dtype, device: torch.device) -> Iterator[Tensor]:
@@ -85,7 +82,7 @@ def views_by_bucket(tensors: Sequence[Tensor], limit: int) -> list[list[Tensor]]
     return grouped(pieces, [piece.numel() for piece in pieces], limit)
 
 
-def grouped(items: Sequence[Item], sizes: list[int], limit: int) -> list[list[Item]]:
+def grouped[Item](items: Sequence[Item], sizes: list[int], limit: int) -> list[list[Item]]:
     """Return consecutive items in groups whose sizes add up to at most `limit`. A larger item is alone."""
     return [[items[index] for index, _, _ in block] for block in cut(sizes, limit, uncut=[True] * len(sizes))]
 

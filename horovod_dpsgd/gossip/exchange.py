@@ -181,7 +181,7 @@ class Exchange(ABC):
         start = time.perf_counter()
         self.is_unchanged = self._equals_published()
         if not self.is_unchanged:
-            are_near = map(_is_near, self.parameters.parameters, self.parameters.views(self._own))
+            are_near = map(_is_near, self.parameters.parameters, self.parameters.views(self._own), strict=True)
             if self._gpu:  # so that the host waits for the GPU only once
                 self.keeps_weights = not torch.stack(list(are_near)).all()
             else:

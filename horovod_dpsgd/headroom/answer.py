@@ -164,7 +164,7 @@ def _table(search: Search) -> str:
     ssgd, dpsgd = (_column(search, algo) for algo in ALGORITHMS)
     rows = [(name, ssgd.get(name, "-"), dpsgd.get(name, "-")) for name in ssgd | dpsgd]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    return "\n".join("  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows)
 
 
 def _column(search: Search, algo: str) -> dict[str, str]:

@@ -60,7 +60,7 @@ class SearchOptions:
             return b"python" in source.partition(b"\n")[0]
         try:
             return bool(ast.parse(source))
-        except (SyntaxError, ValueError):
+        except SyntaxError, ValueError:
             return False
 
     def argv(self) -> list[str]:

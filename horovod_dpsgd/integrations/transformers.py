@@ -17,7 +17,7 @@ from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 import torch
 import transformers
@@ -40,11 +40,10 @@ from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
 from horovod_dpsgd.terminal.command_line import exit_on_user_error
 
-AnyTrainer = TypeVar("AnyTrainer", bound=Trainer)
 GATHER_REWARDS = {"GRPOTrainer", "AsyncGRPOTrainer", "RLOOTrainer"}  # of TRL. A prompt's completions span the ranks
 
 
-def decentralized(trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]:
+def decentralized[AnyTrainer: Trainer](trainer: type[AnyTrainer], **options: Any) -> type[AnyTrainer]:
     """Return a subclass of `trainer` (Trainer or a subclass of it) that trains by DPSGD. Collective.
 
     Call it before you create `TrainingArguments`, whose constructor detects the distributed setup.

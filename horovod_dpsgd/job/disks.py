@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import torch
 
@@ -27,8 +26,6 @@ log = logging.getLogger(__name__)
 CACHE_SECONDS = 10.0  # for which a network file system may hide a file that another host has created
 PIECE_BYTES = 2**26  # of a file that are in memory at once
 SCHEDULER_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
-
-Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -104,7 +101,7 @@ class Disks:
     def ranks_of(self, keeper: int) -> list[int]:
         return [rank for rank, its_keeper in enumerate(self.keeper_of) if its_keeper == keeper]
 
-    def by_keepers(self, work: Callable[[], Result]) -> dict[int, Result]:
+    def by_keepers[Result](self, work: Callable[[], Result]) -> dict[int, Result]:
         """Call `work` once for each disk, and return the results by keeper on every rank.
 
         If it raises a UserError or an OSError, all ranks raise a UserError.

@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 
@@ -25,7 +25,6 @@ if TYPE_CHECKING:
 
     from horovod_dpsgd.job.groups.mpi import MPIGroup
 
-Result = TypeVar("Result")
 
 STALL_TIMEOUT = 300.0  # seconds
 SHORT_WAIT = 0.01  # seconds before `while_waiting` is first called: it would prolong the brief wait of most steps
@@ -296,7 +295,7 @@ class Learners(Placement):
         """Return the `thing` of every rank on this host, in rank order. Collective, for all ranks."""
         return [value for rank, value in enumerate(self.gather(thing)) if self.shares_memory_with(rank)]
 
-    def all_or_none(self, work: Callable[[], Result], what: str) -> Result:
+    def all_or_none[Result](self, work: Callable[[], Result], what: str) -> Result:
         """Return this rank's result of `work`. If `work` raises a UserError on any rank, raise it on all.
 
         If only some hosts have that error, its message names them.
@@ -308,7 +307,7 @@ class Learners(Placement):
             raise error
         return cast(Result, outcome)
 
-    def by_first(self, work: Callable[[], Result]) -> Result:
+    def by_first[Result](self, work: Callable[[], Result]) -> Result:
         """Call `work` on rank 0; return its result, or raise its UserError, on every rank."""
         outcome = self.broadcast(_attempt(work) if self.rank == 0 else None)
         if isinstance(outcome, UserError):
@@ -368,7 +367,7 @@ def _described(tensor: torch.Tensor) -> str:
     return f"{tensor.numel()} numbers of type {str(tensor.dtype).removeprefix('torch.')}"
 
 
-def _attempt(work: Callable[[], Result]) -> Result | UserError:
+def _attempt[Result](work: Callable[[], Result]) -> Result | UserError:
     """Return the result of `work`, or the UserError that it raises."""
     try:
         return work()

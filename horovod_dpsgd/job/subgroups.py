@@ -2,11 +2,11 @@
 
 from collections import Counter
 from collections.abc import Sequence
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from horovod_dpsgd.job.placement import are_hosts_equal
 
-RanksPerLearner: TypeAlias = int | Literal["host"] | None
+type RanksPerLearner = int | Literal["host"] | None
 
 
 def members(node_of: Sequence[int], ranks_per_learner: RanksPerLearner) -> list[list[int]]:

@@ -1,16 +1,14 @@
 """The PyTorch internals that this library uses, each in one place. A new release of PyTorch may change any of them."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
 from horovod_dpsgd.errors import MachineError
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
-
-def never_compiled(function: Function) -> Function:
+def never_compiled[Function: Callable[..., Any]](function: Function) -> Function:
     """Like `torch.compiler.disable`, which would load the compiler as soon as this library is imported."""
     return cast(Function, private(torch, "_disable_dynamo", "keep torch.compile out of step()")(function))
 

@@ -4,14 +4,14 @@ import copy
 from collections import UserDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import numpy as np
 from torch import Tensor
 
 from horovod_dpsgd.errors import DataError
 
-Batch: TypeAlias = Any
+type Batch = Any
 """A tuple or a dictionary of fields, such as inputs and labels. Dictionaries and named tuples may be nested in it.
 
 A field that is a tensor, an array or a list has the samples along its first dimension. Any other field, such as a

@@ -4,7 +4,6 @@ DDP arms its buckets in its forward pass. It fails if the script then uses a par
 on some rank. Here they are armed when the loss is known, and only if its graph suits them.
 """
 
-import inspect
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
@@ -18,8 +17,6 @@ from torch.utils._pytree import tree_leaves
 
 from horovod_dpsgd.pytorch import ddp, private
 
-# Before PyTorch 2.6 the constructor always writes to the parameters, which the graph has saved
-IS_SUPPORTED = "init_sync" in inspect.signature(DistributedDataParallel).parameters
 SPARSE_FLAGS = ("_saved_sparse", "_saved_sparse_grad")  # of the nodes of embeddings, and of `gather`
 
 
@@ -79,7 +76,7 @@ class Buckets:
         trainable = self._trainable()
         are_plain = all(type(p) is nn.Parameter for p in trainable) and len({p.device for p in trainable}) == 1
         is_sparse = any(vars(each).get("sparse") is True for each in self._module.modules())  # also if it is compiled
-        return IS_SUPPORTED and are_plain and not is_sparse and nodes.issuperset(_accumulators(trainable))
+        return are_plain and not is_sparse and nodes.issuperset(_accumulators(trainable))
 
     @contextmanager
     def armed(self, loss: Tensor) -> Iterator[None]:

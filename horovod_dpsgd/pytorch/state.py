@@ -59,7 +59,7 @@ def with_metadata(state: Any, own: Any) -> Any:
     if type(state) is dict and isinstance(own, dict):  # it may hold the state of a module
         return {key: with_metadata(value, own.get(key)) for key, value in state.items()}
     if type(state) in (list, tuple) and isinstance(own, list | tuple) and len(state) == len(own):
-        return type(state)(map(with_metadata, state, own))
+        return type(state)(map(with_metadata, state, own, strict=False))
     return state
 
 

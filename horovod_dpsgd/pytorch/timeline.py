@@ -29,7 +29,7 @@ class Moment:
     def has_passed(self) -> bool:
         return self._event is None or bool(self._event.query())
 
-    def seconds_since(self, earlier: "Moment") -> float:
+    def seconds_since(self, earlier: Moment) -> float:
         """Return the time between two moments of one stream, which have passed."""
         if self._event is None or earlier._event is None:
             return self._seconds - earlier._seconds

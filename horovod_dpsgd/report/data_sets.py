@@ -19,14 +19,14 @@ class DataSet:
     traits: dict[str, Any]
 
     @classmethod
-    def of(cls, result: dict[str, Any], class_checksums: str | None) -> "DataSet":
+    def of(cls, result: dict[str, Any], class_checksums: str | None) -> DataSet:
         traits = {"classes": result.get("classes"), "class checksums": class_checksums}
         traits |= {"chance loss": result.get("chance_loss"), **(result.get("data_fingerprint") or {})}
         # The last digits of a sum depend on the machine
         known = {key: round(v, 6) if isinstance(v, float) else v for key, v in traits.items() if v is not None}
         return cls(result["data"], result.get("task"), result["config"].get("data_dir"), known)
 
-    def matches(self, other: "DataSet") -> bool:
+    def matches(self, other: DataSet) -> bool:
         """Return whether both agree in all that both have recorded. Counts alone also need the same path."""
         shared = self.traits.keys() & other.traits.keys()
         if self.name != other.name or any(self.traits[key] != other.traits[key] for key in shared):

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -29,8 +29,6 @@ INDIFFERENT = WATCHING | {
 UNCOMPARED = INDIFFERENT | {"data_version"}
 
 NEEDED = ("algo", "topology", "learners", "global_batch", "lr", "data", "heldout", "diverged", "config")
-
-Item = TypeVar("Item")
 
 
 class NoRun(UserError):
@@ -241,7 +239,7 @@ def by_settings(runs: Iterable[Run]) -> list[list[Run]]:
     return list(grouped(with_distinct_data(runs), lambda run: run.settings).values())
 
 
-def grouped(items: Iterable[Item], key: Callable[[Item], Any]) -> dict[Any, list[Item]]:
+def grouped[Item](items: Iterable[Item], key: Callable[[Item], Any]) -> dict[Any, list[Item]]:
     """Return the items by their key. Unlike `itertools.groupby` it needs no sorted input, and keeps the order."""
     groups: dict[Any, list[Item]] = {}
     for item in items:

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
-from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +14,7 @@ from horovod_dpsgd.pytorch.state import wait_for_staging
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.step.participant import Participant
 
-Weights: TypeAlias = nn.Module | Tensor | Iterable["Weights"] | Mapping[str, "Weights"]
+type Weights = nn.Module | Tensor | Iterable[Weights] | Mapping[str, Weights]
 
 
 @contextmanager

@@ -5,13 +5,12 @@ import inspect
 import logging
 from collections.abc import Callable
 from types import MethodType
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
 log = logging.getLogger(__name__)
 
-Method = TypeVar("Method", bound=Callable[..., Any])
 
 # What the wrapper keeps for itself. A fused optimizer that saw GradScaler's attributes would unscale a second time
 OWN = {"optimizer", "algorithm", "participant", "has_overflowed", "grad_scale", "found_inf"}
@@ -34,7 +33,7 @@ class _Fallback:
         return getattr(wrapper.optimizer, self._method.__name__, MethodType(self._method, wrapper))
 
 
-def unless_wrapped_has_it(method: Method) -> Method:
+def unless_wrapped_has_it[Method: Callable[..., Any]](method: Method) -> Method:
     """Decorate a method of a `Wrapper`, so that it does not hide the wrapped optimizer's attribute of that name."""
     return cast(Method, _Fallback(method))
 

@@ -58,7 +58,7 @@ def _read(path: Path) -> str:
     """Return a file's text, or "" if it is missing or forbidden. Sandboxes such as gVisor offer only some files."""
     try:
         return path.read_text().strip()
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return ""
 
 

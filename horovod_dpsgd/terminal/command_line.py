@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from fractions import Fraction
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.processes import environment_rank
@@ -21,7 +21,6 @@ PRINT_TIMEOUT = 10.0
 # `horovod-dpsgd` tells its programs the typed command by `python -X`, which child processes do not inherit
 COMMAND_OPTION = "horovod_dpsgd_command"
 TYPED_COMMAND: str | None = sys._xoptions.get(COMMAND_OPTION)
-Number = TypeVar("Number", int, float)
 
 
 class OneLineParser(argparse.ArgumentParser):
@@ -100,7 +99,7 @@ def amount(text: str) -> float:
     return number(text, float, 0)
 
 
-def number(text: str, kind: Callable[[str], Number], least: float) -> Number:
+def number[Number: (int, float)](text: str, kind: Callable[[str], Number], least: float) -> Number:
     """Parse a finite number of `least` or more. Raises argparse.ArgumentTypeError for anything else."""
     expected = "a whole number" if kind is int else "a number"
     wrong = argparse.ArgumentTypeError(f"{text!r} is not {expected} of {least} or more")

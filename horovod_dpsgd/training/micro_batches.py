@@ -52,7 +52,7 @@ def _overrides_method(task: Task) -> bool:
         return False
     try:
         arguments = inspect.signature(method).bind("batch", "parts").arguments
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
     if "parts" in arguments or _uses_method(method):  # as in `super().micro_batches(...)`
         return True

@@ -6,7 +6,6 @@ code may keep state that nobody can restore, such as a hook or a cache, so it is
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import torch
 
@@ -19,8 +18,6 @@ from horovod_dpsgd.training.startup.task_checks import is_built_in
 
 MAX_REPEATS = 5
 ENOUGH_SECONDS = 2.0
-
-T = TypeVar("T")
 
 
 def is_harmless(state: RunState) -> bool:
@@ -50,7 +47,7 @@ def step_seconds(state: RunState, backward: Callable[[list[Batch]], object], mic
     return min(times)
 
 
-def timed(state: RunState, backward: Callable[[list[Batch]], T], micro_batches: list[Batch]) -> tuple[T, float]:
+def timed[T](state: RunState, backward: Callable[[list[Batch]], T], micro_batches: list[Batch]) -> tuple[T, float]:
     """Return the result of `backward(micro_batches)`, and the seconds that the slowest rank took. Collective."""
     state.learners.barrier()  # or the time would include the wait for another rank's batch
     start = _now(state.recipe.device)

@@ -102,7 +102,7 @@ def _was_held_out(sketch: Sketch, path: Path) -> bool | None:
     try:
         keys = upgrade.heldout_sketch(json.loads(path.read_text()), path)
         stored = Sketch.from_json(keys)
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
         warn_once(f"the held-out data are not compared, since {path} cannot be read: {error}")

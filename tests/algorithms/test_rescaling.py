@@ -279,7 +279,7 @@ def test_sgd_is_unchanged(make):
     train(model, make(model.parameters()), range(16))
     plain = make(reference.parameters())
     train(reference, plain, range(16), Rescaler(plain, reference, lambda: N, is_enabled=False))
-    assert all(map(torch.equal, model, reference))
+    assert all(map(torch.equal, model, reference, strict=True))
 
 
 @pytest.mark.parametrize(
@@ -316,7 +316,7 @@ def test_trial_steps_leave_the_optimizer_its_hooks_and_the_random_numbers_alone(
     with register_optimizer_step_post_hook(lambda *_: calls.append("global")):
         assert [traits.rule for traits in OptimizerTraits(optimizer).parameters] == [Rule.DECOUPLED] * 4
         assert (optimizer.state_dict(), generators()) == before and (optimizer.calls, calls) == (0, [])
-        assert all(map(torch.equal, model, weights()))
+        assert all(map(torch.equal, model, weights(), strict=True))
         optimizer.step()
     assert calls == ["own", "global"]
 
@@ -383,7 +383,7 @@ def test_an_optimizer_that_cannot_be_copied_is_named_once_and_never_tried_on_the
     optimizer.held = threading.Lock() if obstacle == "a lock" else lambda: model[0].data.zero_()
     rescaler = Rescaler(optimizer, model, lambda: N, is_enabled=False)
     optimizer.add_param_group({"params": list(model)[2:]})
-    assert rescaler.traits.erases is None and all(map(torch.equal, model, weights()))
+    assert rescaler.traits.erases is None and all(map(torch.equal, model, weights(), strict=True))
     assert ["Clipping cannot be copied" in line for line in caplog.messages] == [True]
 
 
@@ -404,7 +404,7 @@ def test_closures_and_hooks_see_the_scripts_own_groups(has_hooks):
             assert optimizer.step(closure) == step
     train(reference, Sign(reference.parameters()), range(16))
     assert seen == [[0.01]] * 16 * (3 if has_hooks else 1)
-    assert all(map(torch.equal, model, reference))
+    assert all(map(torch.equal, model, reference, strict=True))
 
 
 def test_groups_are_restored_after_an_error_in_the_step():
@@ -489,7 +489,7 @@ def test_resuming_is_exact(kind, stop):
     resumed = Rescaler(optimizer, model, lambda: N)
     resumed.load_state_dict(torch.load(io.BytesIO(file.getvalue()), weights_only=True))
     train(model, optimizer, range(stop, 30), resumed)
-    assert all(map(torch.equal, model, whole))
+    assert all(map(torch.equal, model, whole, strict=True))
 
 
 def test_a_state_without_momentum_and_sketch_goes_on_with_the_same_factors():
@@ -503,7 +503,7 @@ def test_a_state_without_momentum_and_sketch_goes_on_with_the_same_factors():
     old = {"rescaling": {"updates": 12, "factors": saved["factors"], "signal": signal}}
     resumed.load_state_dict(upgrade.algorithm_state(old))
     train(model, optimizer, range(12, 30), resumed)
-    assert all(map(torch.equal, model, whole))
+    assert all(map(torch.equal, model, whole, strict=True))
 
 
 def test_sparse_rows_resume_exactly():

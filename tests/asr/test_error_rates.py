@@ -34,6 +34,8 @@ SENTENCES = st.text("aBé.' ि", max_size=20).map(normalized)
 def test_the_rates_are_those_of_jiwer(pairs):
     jiwer = pytest.importorskip("jiwer")
     references, hypotheses = map(list, zip(*pairs, strict=True))
-    word_errors, words, character_errors, characters = map(sum, zip(*map(count, references, hypotheses), strict=True))
+    word_errors, words, character_errors, characters = map(
+        sum, zip(*map(count, references, hypotheses, strict=True), strict=True)
+    )
     assert word_errors / words == pytest.approx(jiwer.wer(references, hypotheses))
     assert character_errors / characters == pytest.approx(jiwer.cer(references, hypotheses))

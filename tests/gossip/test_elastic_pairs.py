@@ -402,7 +402,7 @@ def step(exchange, partner=None):
 
 def test_coding_does_not_delay_a_status_and_its_errors_are_raised():
     with Networks(2) as networks:
-        (busy, _), (partner, _) = map(exchange_of, networks.add_training(2), (0.0, 8.0))
+        (busy, _), (partner, _) = map(exchange_of, networks.add_training(2), (0.0, 8.0), strict=True)
         has_begun, may_end = threading.Event(), threading.Event()
 
         def encode(_):
@@ -424,7 +424,7 @@ def test_coding_does_not_delay_a_status_and_its_errors_are_raised():
 
 def test_a_learner_answers_while_it_computes_and_its_model_changes_only_in_its_step():
     with Networks(2) as networks:
-        (busy, weights), (partner, others) = map(exchange_of, networks.add_training(2), (0.0, 8.0))
+        (busy, weights), (partner, others) = map(exchange_of, networks.add_training(2), (0.0, 8.0), strict=True)
         for own, mean in (8, 4), (6, 5):  # the second answer has the first correction in it
             others.data.fill_(own)
             step(partner, 0)
@@ -440,7 +440,9 @@ def test_a_learner_answers_while_it_computes_and_its_model_changes_only_in_its_s
 )
 def test_a_malformed_request_ends_its_link_and_not_the_learner(coding, caplog):
     with Networks(2) as networks:
-        (_, weights), (sender, _) = exchanges = list(map(exchange_of, networks.add_training(2), (0.0, 8.0)))
+        (_, weights), (sender, _) = exchanges = list(
+            map(exchange_of, networks.add_training(2), (0.0, 8.0), strict=True)
+        )
         peer, links = networks[1].training()[0], sender._links
         request = {"kind": "request", "number": 0, "coding": coding} | links._about()
         links._send(links._process(peer), request, torch.zeros(4, dtype=torch.uint8))

@@ -57,15 +57,12 @@ def stand_in(path, script):
 
 @pytest.fixture
 def make_packages(bootstrap, tmp_path, monkeypatch):
-    if sys.version_info >= (3, 15):
-        pytest.skip("PyPI has no build for CUDA 12 and this Python")
     monkeypatch.setenv("PATH", str(tmp_path / "bin"))
-    monkeypatch.setattr("platform.machine", lambda: "x86_64")
     bootstrap.VENV = tmp_path
     bootstrap.WHEELS = tmp_path / "wheels"
     monkeypatch.delenv("CXX", raising=False)
     stand_in(tmp_path / "bin/c++", "echo '#define __GNUC__ 12'")
-    site = tmp_path / "lib/python3.11/site-packages"
+    site = tmp_path / "lib/python3.15/site-packages"
     for name in ("torch", "nvidia_nccl_cu13-2.0.dist-info", "numpy-2.0.dist-info", "nvidia/nccl/lib"):
         (site / name).mkdir(parents=True)
     (site / "nvidia/nccl/lib/libnccl.so.2").write_text("PyTorch's")
@@ -77,7 +74,7 @@ def make_packages(bootstrap, tmp_path, monkeypatch):
         def install(*words):
             print("downloading")
             calls.append(words)
-            cuda = "12.8" if "torch==2.10.0" in words else "13.2"
+            cuda = "12.6" if "torch==2.15.0+cu126" in words else "13.2"
             (site / "torch/version.py").write_text(f"debug = False\ncuda: Optional[str] = '{cuda}'\n")
 
         if driver:
@@ -91,63 +88,52 @@ def make_packages(bootstrap, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("driver", "capabilities", "takes_cuda_12", "warns"),
+    ("driver", "capabilities", "warning"),
     [
-        (None, "", False, False),
-        ("NVIDIA-SMI has failed", "NVIDIA-SMI has failed", False, False),
-        ("580.65.06", "7.5 12.0", False, False),
-        ("580.65.06", "8.0 7.0", True, False),
-        ("535.183.01", "9.0", True, False),
-        ("535.183.01", "6.1 8.0 8.0", True, False),  # the first one drives a display
-        ("580.65.06", "6.1 8.0 8.0", False, True),
-        ("535.183.01", "6.0", False, True),
-        ("470.82.01", "not a valid field", False, True),
+        (None, "", None),
+        ("NVIDIA-SMI has failed", "NVIDIA-SMI has failed", None),
+        ("580.65.06", "7.5 12.0", None),
+        ("580.65.06", "8.0 7.0", "a GPU has 7.0"),
+        ("535.183.01", "9.0", "this machine has 535"),
+        ("470.82.01", "not a valid field", "this machine has 470"),
     ],
 )
-def test_the_gpus_choose_pytorch_before_the_download(make_packages, capsys, driver, capabilities, takes_cuda_12, warns):
+def test_unusable_gpus_are_named_before_the_download(make_packages, capsys, driver, capabilities, warning):
     installed = make_packages(driver=driver, capabilities=capabilities)[-1]
-    assert ("torch==2.10.0" in installed) == takes_cuda_12 != any("torchvision==" in word for word in installed)
     assert any(word.startswith("numpy") for word in installed)
-    assert ("TORCH_INDEX=" in capsys.readouterr().out.partition("downloading")[0]) == warns
+    before_download = capsys.readouterr().out.partition("downloading")[0]
+    assert ("TORCH_INDEX=" in before_download) == bool(warning) and (warning or "") in before_download
     assert make_packages() == []
 
 
 @pytest.mark.parametrize(
-    ("macros", "version", "needed"),
-    [
-        ("__GNUC__ 8", "2.10.0", 9),
-        ("__GNUC__ 9", "2.10.0", None),
-        ("__GNUC__ 10", "", 11),
-        ("__GNUC__ 10", "2.14.1+cu126", 11),
-        ("__GNUC__ 11", "", None),
-        ("__GNUC__ 4\n#define __clang__ 1", "", None),
-    ],
+    ("macros", "is_too_old"),
+    [("__GNUC__ 10", True), ("__GNUC__ 11", False), ("__GNUC__ 4\n#define __clang__ 1", False)],
 )
-def test_an_old_gcc_is_found_before_the_download(make_packages, bootstrap, tmp_path, capsys, macros, version, needed):
+def test_an_old_gcc_is_found_before_the_download(make_packages, bootstrap, tmp_path, capsys, macros, is_too_old):
     stand_in(tmp_path / "bin/c++", f"echo '#define {macros}'")
-    if needed:
-        with pytest.raises(bootstrap.Failed, match=f"needs GCC {needed} or newer"):
-            make_packages(version)
+    if is_too_old:
+        with pytest.raises(bootstrap.Failed, match="needs GCC 11 or newer"):
+            make_packages()
         assert "downloading" not in capsys.readouterr().out
         (bootstrap.WHEELS / "horovod-built-on-another-host").mkdir(parents=True)
-    assert make_packages(version)
+    assert make_packages()
 
 
-def test_an_existing_environment_changes_its_pytorch_only_on_request(make_packages, tmp_path, capsys):
+def test_an_existing_environment_changes_its_pytorch_only_on_request(make_packages, capsys):
     make_packages()
-    (tmp_path / "torch-choice.json").unlink()  # as version 0.7.0 has left it
     assert make_packages(driver="550.54.15", capabilities="7.0") == []
-    assert "make env TORCH_VERSION=2.10.0" in capsys.readouterr().out
-    removed, installed = make_packages("auto")
+    assert "WARNING" in capsys.readouterr().out
+    removed, installed = make_packages("2.15.0+cu126")
     assert {"uninstall", "torch", "nvidia_nccl_cu13"} <= set(removed) and "numpy" not in removed
-    assert "torch==2.10.0" in installed and "WARNING" not in capsys.readouterr().out
-    (tmp_path / "bin/nvidia-smi").unlink()  # on the login node
+    assert "torch==2.15.0+cu126" in installed and "WARNING" not in capsys.readouterr().out
     assert make_packages() == []
+    assert "torch==2.16.0" in make_packages("auto")[-1]
 
 
 def test_only_pytorch_comes_from_a_named_index(make_packages, bootstrap):
-    _, first, second = make_packages("2.7.1+cu118", "file:///wheels")
-    assert first == ("--index-url", "file:///wheels", "torch==2.7.1+cu118", "torchvision", "torchaudio<=2.7.1")
+    _, first, second = make_packages("2.15.0+cu126", "file:///wheels")
+    assert first == ("--index-url", "file:///wheels", "torch==2.15.0+cu126", "torchvision", "torchaudio<=2.15.0")
     assert second[:3] == first[2:] and "--index-url" not in second
     with pytest.raises(bootstrap.Failed, match="cu126"):
         make_packages("cu126")
@@ -155,7 +141,7 @@ def test_only_pytorch_comes_from_a_named_index(make_packages, bootstrap):
 
 
 def test_horovod_gets_the_compiler_and_the_nccl_of_pytorchs_cuda(make_packages, bootstrap, tmp_path, monkeypatch):
-    make_packages("2.10.0")
+    make_packages("2.15.0+cu126")
     monkeypatch.setenv("CUDA_HOME", str(tmp_path / "newer"))
     stand_in(tmp_path / "newer/bin/nvcc", "echo release 13.0, V13.0.88")
     stand_in(tmp_path / "bin/nvcc", "echo release 12.4, V12.4.131")

@@ -40,7 +40,7 @@ def test_make_env_lets_horovodrun_make_the_checks(tool, tmp_path, monkeypatch):
     pytest.importorskip("horovod")
     bootstrap = tool("bootstrap")
     monkeypatch.setattr(bootstrap, "VENV", tmp_path)
-    site = tmp_path / "lib/python3.11/site-packages"
+    site = tmp_path / "lib/python3.15/site-packages"
     site.mkdir(parents=True)
     command = tmp_path / "bin/horovodrun"
     command.parent.mkdir()

@@ -19,7 +19,7 @@ from horovod_dpsgd.report import runs
 from horovod_dpsgd.training.storage.export import saved_model
 from released.jobs import END, SAMPLES, SAVED, launch, train
 
-pytestmark = [pytest.mark.mpi, pytest.mark.filterwarnings("ignore:Python 3.14 will, by default, filter")]
+pytestmark = pytest.mark.mpi
 
 ARCHIVES = {path.name.removesuffix(".tar.xz"): path for path in sorted(SAMPLES.glob("*.tar.xz"))}
 # Faster tests take the same steps of the upgrade as the runs of these releases

@@ -51,7 +51,7 @@ class Step(NamedTuple):
     index: int
     number: int | None
     samples: list[int]
-    linked: list["Script"]
+    linked: list[Script]
     registered_step: int
     scheduled_step: int
     rate: float
@@ -83,7 +83,7 @@ class Witness:
     loads: for each time that it was loaded, that state and the script's own.
     """
 
-    script: "Script"
+    script: Script
     given_states: list[State]
     step: int = 0
     loads: list[tuple[State, State]] = field(default_factory=list)

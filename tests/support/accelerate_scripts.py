@@ -20,7 +20,6 @@ import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.learner import learner_gradients
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator, shared_models, unprepared
 from horovod_dpsgd.job import whereabouts
-from horovod_dpsgd.pytorch import buckets
 
 SAVED, STEPS = 3, 6
 whereabouts.TELL_AFTER = whereabouts.LISTEN_EVERY = 0.1  # how soon rank 0 learns that it saves alone
@@ -324,7 +323,7 @@ def check_scripts_for_the_model_without_a_wrapper(options):
         average = learner_gradients.average_gradients
         with mock.patch.object(learner_gradients, "average_gradients", wraps=average) as after_pass:
             accelerator.backward(forward(batch(step)).square().sum())
-        assert after_pass.called != (suits_buckets and buckets.IS_SUPPORTED)
+        assert after_pass.called != suits_buckets
         if forward is with_sparse_gradient:  # for AdamW
             module[0].weight.grad = module[0].weight.grad.to_dense()
         assert distinct(p.grad for p in model.parameters() if p.grad is not None) == 1

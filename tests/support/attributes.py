@@ -7,6 +7,6 @@ from pathlib import Path
 def has_attributes(folder: Path) -> bool:
     try:
         os.setxattr(folder, "user.probe", b"")
-    except (OSError, AttributeError):  # the second on macOS
+    except OSError, AttributeError:  # the second on macOS
         return False
     return True

@@ -86,7 +86,7 @@ def _emulate(stages: Sequence[Sequence[str]]) -> tuple[str, Excerpt] | None:
     for program, *words in stages:
         try:
             source, its = KNOWN[program.rpartition("/")[2]](words)
-        except (KeyError, getopt.GetoptError, ValueError):  # another program, or options that change the sound
+        except KeyError, getopt.GetoptError, ValueError:  # another program, or options that change the sound
             return None
         if (source == STANDARD) != bool(file):
             return None

@@ -69,7 +69,7 @@ def _state(utterance: RecordedUtterance) -> object:
 def _load(path: Path) -> list[list] | None:
     try:
         return json.loads(path.read_text())
-    except (OSError, ValueError):  # it is made anew
+    except OSError, ValueError:  # it is made anew
         return None
 
 

@@ -59,7 +59,7 @@ class Rows(NamedTuple):
     missing: set[int]
     split_cells: list[str]
 
-    def where_split(self, fits: Callable[[str], bool], root: Path) -> "Rows":
+    def where_split(self, fits: Callable[[str], bool], root: Path) -> Rows:
         """Return the rows for which `fits` accepts what names their split: a cell, the table's path or their folder."""
         path = os.path.relpath(self.table.path, root) if self.table.split else ""
         cells = self.split_cells or [""] * len(self.files)

@@ -7,7 +7,6 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 from torch import Tensor
@@ -19,7 +18,6 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal.progress import bar
 
-Tag = TypeVar("Tag")
 MAX_THREADS = 8  # that decode images. Pillow releases the GIL for most of the work
 
 
@@ -58,7 +56,7 @@ def _read_files(images: ImageFiles, size: int, center: CenterCrop | None) -> Dec
     return Decoded(pixels[: len(samples)], images.labels[samples], tuple(left_out))
 
 
-def decoded_ahead(
+def decoded_ahead[Tag](
     batches: Iterable[list[tuple[Path, Tag]]], view: Preprocessing
 ) -> Iterator[list[tuple[Tensor | DataError, Tag]]]:
     """Replace each path by its pixels, or by the reason why it has none. Only a few batches exist at a time."""

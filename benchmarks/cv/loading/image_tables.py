@@ -214,6 +214,6 @@ def _load(folder: Path) -> list[ImageFiles] | None:
             parts.append(ImageFiles(Path(root), **fields))
             if _state_of_digests(parts[-1]) != state:
                 return None
-    except (OSError, ValueError, EOFError):
+    except OSError, ValueError, EOFError:
         return None
     return parts

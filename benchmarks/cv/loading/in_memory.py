@@ -120,6 +120,6 @@ def _map(folder: Path) -> Decoded | None:
         pixels = np.load(folder / "pixels.npy", mmap_mode="r")
         labels = np.load(folder / "labels.npy")
         left_out = tuple(np.load(folder / "left_out.npy").tolist())
-    except (OSError, ValueError, EOFError):
+    except OSError, ValueError, EOFError:
         return None
     return Decoded(pixels, labels, left_out) if len(pixels) == len(labels) else None

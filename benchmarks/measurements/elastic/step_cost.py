@@ -37,7 +37,7 @@ def cpu_seconds(word: str) -> float:
         try:
             if word.encode() in (process / "cmdline").read_bytes():
                 ticks += sum(map(int, (process / "stat").read_text().rpartition(")")[2].split()[11:13]))
-        except (FileNotFoundError, ProcessLookupError):  # it has just ended
+        except FileNotFoundError, ProcessLookupError:  # it has just ended
             continue
     return ticks / os.sysconf("SC_CLK_TCK")
 

@@ -93,7 +93,7 @@ class ForkServer:
         if pid == 0:
             try:
                 self._take_over(proxy, request, files)
-            except (ProcessLookupError, FileNotFoundError):  # the proxy was killed
+            except ProcessLookupError, FileNotFoundError:  # the proxy was killed
                 os._exit(1)
             except BaseException:  # the child must not run the server's clean-up
                 traceback.print_exc()

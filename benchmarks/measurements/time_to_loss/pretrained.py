@@ -70,7 +70,7 @@ class Run:
     steps: int
 
     @classmethod
-    def of(cls, model: str, method: str, hosts: int, seed: int, steps: int | None = None) -> "Run":
+    def of(cls, model: str, method: str, hosts: int, seed: int, steps: int | None = None) -> Run:
         name = method.partition("-")[0]
         ranks = {"ssgd": 1, "powersgd": 2}.get(name, hosts)
         return cls(model, method, ranks, seed, EXPERIMENTS[model].lr, steps or EXPERIMENTS[model].steps)

@@ -157,7 +157,7 @@ class TextClassifier(TextModel, RecordedClassifier):
             logits = self._logits_in_order(model, (encoded.input_ids, no_labels, encoded.attention_mask))
             fields = [{"text": each.text, "input": each.source} for each in some]
             predictions = classification.predictions(fields, logits, self._classes, request.top)
-            yield from map(with_cells, predictions, (each.others for each in some))
+            yield from map(with_cells, predictions, (each.others for each in some), strict=True)
         if truncated:
             say(f"{truncated:,} of the texts were classified by their first {self._tokenizer.model_max_length} tokens")
 

@@ -8,7 +8,7 @@ was trained on passages of running text.
 import filecmp
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.common import pretrained
 from benchmarks.common.loading.tables import MissingColumn
@@ -18,8 +18,6 @@ from benchmarks.nlp.loading.tokenizing import FILE, SavedTokenizer
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.training.storage.export import model_folder
-
-Data = TypeVar("Data")
 
 
 class TextModel(TrainedModel):
@@ -48,7 +46,7 @@ class TextModel(TrainedModel):
     def saved_tokenizer(self, marks_answers: bool = False) -> SavedTokenizer:
         return SavedTokenizer(self.file(FILE, "its tokenizer").parent, marks_answers)
 
-    def read_together(self, read: Callable[[], Data], learners: Learners) -> Data:
+    def read_together[Data](self, read: Callable[[], Data], learners: Learners) -> Data:
         """Return what `read` returns on this rank. Collective."""
 
         def without_options_of_training() -> Data:

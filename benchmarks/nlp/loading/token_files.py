@@ -117,7 +117,7 @@ def _map(folder: Path, verify: bool) -> Tokens | None:
         lines = manifest["lines"]
         digest = manifest["tokenizer"]
         return Tokens(numbers, counts, words, lines, digest, warnings, folder / FILE, checksum)
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

@@ -4,7 +4,6 @@ For slow links PyTorch's PowerSGD (Vogels et al. 2019, arXiv 1905.13727) sends e
 low-rank factors, and adds the approximation error to the next gradient.
 """
 
-import inspect
 import time
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -41,8 +40,7 @@ class ByDDP(Gradients):
         if settings.power_sgd_rank:
             # PowerSGD sends in callbacks. gloo pairs messages by their order, which several buckets do not keep.
             options["bucket_cap_mb"] = 1 + self.algorithm.parameters.nbytes // 2**20
-        if "init_sync" in inspect.signature(DistributedDataParallel).parameters:  # PyTorch 2.4 lacks it
-            options["init_sync"] = False  # the algorithm has made the weights equal
+        options["init_sync"] = False  # the algorithm has made the weights equal
         self._network = _AllowingUnused(module, process_group=group, **options)
         self._hooks = self._network.hooks
 

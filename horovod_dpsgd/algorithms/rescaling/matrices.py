@@ -34,7 +34,7 @@ class Matrix(NamedTuple):
     has_whole_rows: bool
 
     @classmethod
-    def of(cls, p: Tensor, is_transposed: bool) -> "Matrix | None":
+    def of(cls, p: Tensor, is_transposed: bool) -> Matrix | None:
         """Return the matrix of a parameter, or None if it has none that is wide enough."""
         shard = local(p)
         if p.dim() < 2 or not p.is_floating_point() or not is_dense(shard):

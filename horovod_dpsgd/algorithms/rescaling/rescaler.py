@@ -201,7 +201,9 @@ class Rescaler:
         """Give the parameters their rescaled learning rates, and append to `splits` what undoes that."""
         horizons = [self._horizons.get(i) for i in range(len(self.factors))]
         factors = [factor / gain for factor in self.factors]
-        divisors = list(map(_decay_divisor, self._traits.parameters, factors, self._rate_ratios, horizons))
+        divisors = list(
+            map(_decay_divisor, self._traits.parameters, factors, self._rate_ratios, horizons, strict=False)
+        )
         start = 0
         for member in members_of(self._optimizer):
             own = slice(start, start + len(parameters_of(member)))

@@ -239,7 +239,7 @@ class SignalEstimator:
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._set_tensors(state, len(state["last"]))
         self._trained_rows = dict(state["trained_rows"])
-        self._pending = list(map(ObservedStep, state["pending"], state["present"], state["places"]))
+        self._pending = list(map(ObservedStep, state["pending"], state["present"], state["places"], strict=False))
 
 
 def _sketch(projections: Tensor, has_gradient: Tensor, slots: list[int]) -> Tensor:

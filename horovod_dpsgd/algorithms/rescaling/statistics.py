@@ -37,7 +37,7 @@ class GradientStats(NamedTuple):
 
     def updated(
         self, step: Products, is_usable: Tensor, beta: Tensor, update_beta: Tensor, stored_beta: Tensor
-    ) -> "GradientStats":
+    ) -> GradientStats:
         """Return the statistics with one more step.
 
         Args:
@@ -79,7 +79,7 @@ class PartnerStats(NamedTuple):
     gradient_power: Tensor
     product_variance: Tensor
 
-    def updated(self, own: Tensor, other: Tensor, signal_fraction: Tensor) -> "PartnerStats":
+    def updated(self, own: Tensor, other: Tensor, signal_fraction: Tensor) -> PartnerStats:
         """Return the statistics with one more comparison.
 
         Args:
@@ -104,7 +104,7 @@ class UsageCounts(NamedTuple):
     used: Tensor  # this learner had a gradient
     used_alone: Tensor  # and its partner had none
 
-    def updated(self, own: Tensor, other: Tensor) -> "UsageCounts":
+    def updated(self, own: Tensor, other: Tensor) -> UsageCounts:
         """Add the usage of two sketches."""
         steps = UsageCounts(observed=own != 0, used=own > 0, used_alone=(own > 0) & (other < 0))
         observed_by_both = torch.stack(steps) & (other != 0)

@@ -11,7 +11,7 @@ from abc import ABC, abstractmethod
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -29,7 +29,6 @@ LATE = 3  # times the expected time of an exchange
 NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
 
 Header = dict[str, Any]
-Partner = TypeVar("Partner", bound=Hashable)
 
 
 class Sent(NamedTuple):
@@ -53,7 +52,7 @@ class PendingRequest:
     encoding_seconds: float = 0.0
 
 
-class PairProtocol(ABC, Generic[Partner]):
+class PairProtocol[Partner: Hashable](ABC):
     """One learner's side of all its exchanges. A subclass moves the messages, and holds a lock during each call.
 
     skipped: averages that were not begun, because an earlier one over a similar link was still in progress.

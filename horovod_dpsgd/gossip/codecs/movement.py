@@ -36,7 +36,7 @@ class Columns(NamedTuple):
     usual: Tensor
 
     @classmethod
-    def of(cls, rows: Tensor) -> "Columns":
+    def of(cls, rows: Tensor) -> Columns:
         return cls(*rows.split([SKETCH, SKETCH, 1, 1], dim=1))
 
 

@@ -117,7 +117,7 @@ class FileMemory(Memory):
     def has_ended(self, rank: int) -> bool:
         try:
             os.lockf(self._files[rank].fileno(), os.F_TEST, 0)
-        except (BlockingIOError, PermissionError):  # still locked
+        except BlockingIOError, PermissionError:  # still locked
             return False
         return True
 

@@ -44,7 +44,7 @@ class Call(NamedTuple):
     detail: str = ""
     is_mean: bool = False
 
-    def pairs_with(self, other: "Call") -> bool:
+    def pairs_with(self, other: Call) -> bool:
         return self == other or (self.is_mean and other.is_mean)
 
 

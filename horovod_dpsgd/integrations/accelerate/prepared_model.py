@@ -87,7 +87,7 @@ def _is_dotted_access() -> bool:
     frame = sys._getframe(1)
     while frame.f_code.co_name == "__getattr__" and frame.f_back:  # a compiled model forwards it
         frame = frame.f_back
-    # In a function with many names, Python 3.10 points to the instruction's prefix
+    # In a function with many names, the instruction has a prefix
     operations = (dis.opname[code] for code in frame.f_code.co_code[frame.f_lasti :: 2])
     return next(name for name in operations if name != "EXTENDED_ARG") in ("LOAD_ATTR", "LOAD_METHOD")
 

@@ -59,7 +59,7 @@ class _Shared:
     gradients: LearnerGradients
     buckets: Buckets | None
     buffers: BufferBroadcast | None
-    owner: "weakref.ref[SharedModels]"
+    owner: weakref.ref[SharedModels]
 
     def after_pass(self) -> None:
         if self.buffers:

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.elastic.background import in_idle_worker
@@ -29,14 +29,12 @@ from horovod_dpsgd.job.elastic.options import Address, family_of
 LARGE = 2**20  # bytes. A worker thread does transfers of this size or more, in one call without the GIL
 TRANSFER_TIMEOUT = struct.pack("ll", 0, 250_000)  # a timeval, after which such a call returns a partial result
 PIECE = 2**20  # bytes that are encrypted or decrypted before other connections have their turn
-IP_BIND_ADDRESS_NO_PORT = 24  # in `socket` from Python 3.12
 MIN_WINDOW = 2**13  # bytes, for `write_gently`
 MAX_ROUND_TRIPS = 64  # for `write_gently`
 QUEUE_SECONDS = 0.05  # for `write_gently`
 MIN_RTT = struct.Struct("148xI")  # tcpi_min_rtt in Linux's struct tcp_info
 CLOSED = "the connection was closed"
 
-Received = TypeVar("Received", int, bytes)
 
 _sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
 
@@ -119,7 +117,7 @@ class Connection:
         try:
             (in_flight,) = struct.unpack("i", fcntl.ioctl(self._socket, termios.TIOCOUTQ, bytes(4)))
             (micros,) = MIN_RTT.unpack(self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, MIN_RTT.size))
-        except (OSError, struct.error):  # sandboxes such as gVisor do not tell, so there TCP alone sets the pace
+        except OSError, struct.error:  # sandboxes such as gVisor do not tell, so there TCP alone sets the pace
             return 0, 0.0
         return in_flight, micros / 1e6
 
@@ -166,7 +164,7 @@ class Connection:
     def _receive(self, memory: memoryview, flags: int) -> int:
         return self._checked(partial(self._socket.recv_into, memory, 0, flags))
 
-    def _checked(self, receive: Callable[[], Received]) -> Received:
+    def _checked[Received: (int, bytes)](self, receive: Callable[[], Received]) -> Received:
         """Call `receive`. An interruption shows as the end of the stream, or as a reset if more data has arrived."""
         try:
             received = receive()
@@ -221,7 +219,7 @@ async def connect(address: Address, timeout: float, source: str | None = None) -
     loop = asyncio.get_running_loop()
     try:
         found = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
-    except (socket.gaierror, ValueError):  # a name, whose lookup may block
+    except socket.gaierror, ValueError:  # a name, whose lookup may block
         with decoding("the address"):
             found = await loop.getaddrinfo(*address, type=socket.SOCK_STREAM)
     own_family = family_of(source or "")
@@ -231,11 +229,11 @@ async def connect(address: Address, timeout: float, source: str | None = None) -
         try:
             if source and family == own_family:  # firewalls and routes may depend on it
                 with suppress(OSError):  # without it each closed connection blocks a port for a minute
-                    connection.setsockopt(socket.IPPROTO_IP, IP_BIND_ADDRESS_NO_PORT, True)
+                    connection.setsockopt(socket.IPPROTO_IP, socket.IP_BIND_ADDRESS_NO_PORT, True)
                 connection.bind((source, 0))
             await asyncio.wait_for(loop.sock_connect(connection, target), timeout)
             return connection
-        except (OSError, asyncio.TimeoutError) as error:
+        except (TimeoutError, OSError) as error:
             connection.close()
             code = getattr(error, "errno", 0)
             reason = os.strerror(code) if code else f"no answer in {timeout:g} s"

@@ -5,7 +5,7 @@ import logging
 import os
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor
@@ -26,8 +26,6 @@ from horovod_dpsgd.job.learners import Learners, describe
 from horovod_dpsgd.system import processes
 
 log = logging.getLogger(__name__)
-
-Result = TypeVar("Result")
 
 
 def refuse(what: str, instead: str = "see docs/elastic.md") -> NoReturn:
@@ -56,11 +54,11 @@ class Leader:
         self.stage = int(Stage.STARTING)
         self.training = [self.place]
 
-    def call(self, work: Callable[[Membership], Result]) -> Result:
+    def call[Result](self, work: Callable[[Membership], Result]) -> Result:
         """Return the leader's result of `work` on all ranks."""
         return self.gather(None, lambda membership, _: work(membership))
 
-    def gather(self, report: Any, work: Callable[[Membership, list[Any]], Result]) -> Result:
+    def gather[Result](self, report: Any, work: Callable[[Membership, list[Any]], Result]) -> Result:
         """Like `call`, but `work` also gets the `report` of every rank."""
 
         def with_view(reports: list[Any]) -> list[tuple[Result, int, list[int]]]:

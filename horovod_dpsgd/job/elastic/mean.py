@@ -58,7 +58,7 @@ class MeanIndex(NamedTuple):
     metrics: int = 0
 
     @classmethod
-    def last(cls, status: Status) -> "MeanIndex":
+    def last(cls, status: Status) -> MeanIndex:
         """Return the index of the last mean that a learner has begun."""
         return cls(*status.sent.get(MEAN, [])[: len(cls._fields)])
 
@@ -66,7 +66,7 @@ class MeanIndex(NamedTuple):
         """Return whether this is a mean of numbers in an epoch that another learner has finished."""
         return not self.calls and self.end < self.last(status).end
 
-    def next(self, is_of_weights: bool) -> "MeanIndex":
+    def next(self, is_of_weights: bool) -> MeanIndex:
         if is_of_weights or self.calls:
             return MeanIndex(self.stop, self.calls + 1)
         return self._replace(metrics=self.metrics + 1)

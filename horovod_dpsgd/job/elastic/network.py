@@ -342,7 +342,7 @@ class Network(Discovery):
                 has_left = self.status.stage == Stage.ENDED
                 news = {"has_ended": self.status.outcome == JobOutcome.SUCCEEDED}
                 await asyncio.wait_for(launcher.send(news), self.options.silence)
-        except asyncio.TimeoutError:
+        except TimeoutError:
             log.debug("a launcher has stopped reading its heartbeats")
         finally:
             self._launchers.remove(launcher)

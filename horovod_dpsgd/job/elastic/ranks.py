@@ -13,7 +13,7 @@ import pickle
 import select
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO
 
 import numpy as np
 import torch
@@ -25,8 +25,6 @@ from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.waiting import wait_until
 from horovod_dpsgd.system import memory_files
-
-Result = TypeVar("Result")
 
 PIPE_BYTES = 2**20  # the most that Linux grants by default
 
@@ -116,7 +114,7 @@ class Ranks:
         self.background = Pipes(group)
         self.stall_timeout = group.stall_timeout
 
-    def scatter(self, work: Callable[[list[Any]], Sequence[Result]], report: Any = None) -> Result:
+    def scatter[Result](self, work: Callable[[list[Any]], Sequence[Result]], report: Any = None) -> Result:
         """Let the leader call `work` with every rank's `report`. It returns a result for each rank.
 
         Raises CallError on all ranks if they are in different calls of the library.
@@ -145,7 +143,7 @@ class Ranks:
         connected(group, self._pipes.send, [(result, None) for result in others])
         return own
 
-    def share(self, work: Callable[[], Result]) -> Result:
+    def share[Result](self, work: Callable[[], Result]) -> Result:
         """Return the leader's result of `work`, which may be large: the followers map one copy of its tensors.
 
         Unlike a file in /dev/shm that copy is not limited to 64 MB in a container, and ends with the processes.
@@ -167,7 +165,7 @@ class Ranks:
         return result
 
 
-def connected(group: Group, transfer: Callable[..., Result], *arguments: Any) -> Result:
+def connected[Result](group: Group, transfer: Callable[..., Result], *arguments: Any) -> Result:
     """Call a method of `Pipes`. If another rank has ended, raise the error that the ranks' `group` would raise."""
     try:
         return transfer(*arguments)

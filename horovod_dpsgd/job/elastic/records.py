@@ -50,7 +50,7 @@ class Record:
         self._path, self.id = match.groups() if match else ("", "")
 
     @classmethod
-    def new(cls, path: str) -> "Record":
+    def new(cls, path: str) -> Record:
         return cls(f"{path}/{uuid.uuid4().hex}")
 
     def set(self, key: str, value: object = 1) -> None:
@@ -72,7 +72,7 @@ class Record:
     def _entries(self, key: str) -> list[tuple[str, str]]:
         try:
             text = Path(self._path).read_text() if self._has_launcher() else ""
-        except (FileNotFoundError, ProcessLookupError, PermissionError):  # the launcher has just ended
+        except FileNotFoundError, ProcessLookupError, PermissionError:  # the launcher has just ended
             return []
         return re.findall(rf"^(\w+) {key} (.*)\n", text, re.MULTILINE)  # the last line may be incomplete
 

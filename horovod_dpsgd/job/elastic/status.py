@@ -50,7 +50,7 @@ def describe(report: dict[str, Any]) -> str:
     rows = [[heading for heading, _ in COLUMNS.values()]]
     rows += [[_cell(each.get(key), form) for key, (_, form) in COLUMNS.items()] for each in report["learners"]]
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    lines = ["  ".join(map(str.ljust, row, widths, strict=True)).rstrip() for row in rows]
     checkpoint = report["checkpoint"]
     if checkpoint:
         age = time.time() - checkpoint["time"]

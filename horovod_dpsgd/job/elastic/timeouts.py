@@ -56,6 +56,6 @@ class Tolerances(NamedTuple):
     absence: int = 0
 
     @classmethod
-    def of(cls, local_steps: int) -> "Tolerances":
+    def of(cls, local_steps: int) -> Tolerances:
         steps = STALE * local_steps
         return cls(overrun=steps, run_lead=steps, donor_spread=steps, absence=steps)

@@ -30,7 +30,7 @@ class Candidate(NamedTuple):
     step: int
 
     @classmethod
-    def of(cls, status: Status) -> "Candidate":
+    def of(cls, status: Status) -> Candidate:
         return cls(status.has_diverged, status.generation, status.place or 0, status.step)
 
 
@@ -59,7 +59,7 @@ class WriterError(NamedTuple):
     checksum: int = 0
 
     @classmethod
-    def of(cls, status: Status) -> "WriterError":
+    def of(cls, status: Status) -> WriterError:
         return cls(*status.writer_error[: len(cls._fields)])
 
 

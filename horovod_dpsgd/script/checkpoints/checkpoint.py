@@ -176,12 +176,13 @@ class Checkpoint:
         run = self._run
         state = self._read()
         state = state and upgrade.checkpoint(state, str(self._path))  # only now is it this rank's own
+        if state and self._group and self._regroup_for(state):  # each of the new learners may have a file of its own
+            del state
+            return self._resume()
         self._saved_classes = state["registered_classes"] if state else []
         self._check_registered()
         if state:
             run.load_checkpoint(state)
-        if self._group and self._has_regrouped():  # each of the new learners may have a file of its own
-            return self._resume()
         if state and state.get("stopped_early") and run.step == state["step"] and run.is_first:
             log.warning(
                 "the run in %s had ended early, at step %d. It now trains on, and will replace its final "
@@ -191,11 +192,12 @@ class Checkpoint:
             )
         return bool(state)
 
-    def _has_regrouped(self) -> bool:
-        """Take the loaded options, and return whether they have formed other learners. Collective."""
-        before = self._run.replica
-        self._run.participant.take_loaded_options()
-        return self._run.replica is not before
+    def _regroup_for(self, state: dict[str, Any]) -> bool:
+        """Take the options of a checkpoint, and return whether they have formed other learners. Collective."""
+        participant = self._run.participant
+        before = participant.replica
+        participant.take_options_of_first(participant.state_sync.options_of(state["optimizer"][DECENTRALIZED]))
+        return participant.replica is not before
 
     def _check_registered(self) -> None:
         """Raise now what would otherwise end the run at its first save, or load a state into the wrong object."""

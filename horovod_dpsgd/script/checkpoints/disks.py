@@ -34,7 +34,7 @@ class Found(NamedTuple):
     def age(self) -> tuple[int, bool]:
         return self.batches, self.is_mean
 
-    def is_saved_with(self, other: "Found") -> bool:
+    def is_saved_with(self, other: Found) -> bool:
         return self.age == other.age and self.job == other.job
 
 

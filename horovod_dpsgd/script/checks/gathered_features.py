@@ -33,8 +33,8 @@ PROBLEM = (
     "own negatives. If the gathered tensors do not depend on trained weights, pass strict=False"
 )
 
-_watching: "weakref.WeakSet[GatheredFeaturesCheck]" = weakref.WeakSet()
-_marked: "weakref.WeakValueDictionary[int, Tensor]" = weakref.WeakValueDictionary()
+_watching: weakref.WeakSet[GatheredFeaturesCheck] = weakref.WeakSet()
+_marked: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
 
 
 class GatheredFeaturesCheck(StepObserver):

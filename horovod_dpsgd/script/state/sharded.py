@@ -111,7 +111,7 @@ class Sharded(Replica):
             weights = with_metadata(sharded_for(current, saved["model"]), current)
             model.load_state_dict(weights, strict=not saved["left_out"])
             self.refresh()
-            beside = list(map(local_like, self._beside(), saved["beside"]))
+            beside = list(map(local_like, self._beside(), saved["beside"], strict=False))
             own = self._portable(saved, local_like, "/") | {"model": self.model.state_dict(), "beside": beside}
             state[DECENTRALIZED] = own
         return state

@@ -97,7 +97,7 @@ class LearnerName(NamedTuple):
     topology: str
 
     @classmethod
-    def parse(cls, name: str | None) -> "LearnerName | None":
+    def parse(cls, name: str | None) -> LearnerName | None:
         """Return None for a state that names no learner."""
         match = re.fullmatch(r"learner (\d+) of (\d+), topology (.*)", name or "")
         return cls(int(match[1]), int(match[2]), match[3]) if match else None
@@ -165,7 +165,8 @@ class StateSync:
             return str(saver._replace(topology=own.topology))
         return str(saver)
 
-    def _options_of(self, own_state: dict[str, Any]) -> Options | None:
+    def options_of(self, own_state: dict[str, Any]) -> Options | None:
+        """Return the options with which to continue from a state, if it has any."""
         saver = LearnerName.parse(own_state.get("saved_by"))
         if saver is None or not own_state.get("options"):
             return None
@@ -223,7 +224,7 @@ class StateSync:
             self.positions.load_state_dict(own_state, own_state["step"])
         if isinstance(self.algorithm, Decentralized):
             self.algorithm.trained_alone.load_state_dict(own_state)
-        options = self._options_of(own_state)
+        options = self.options_of(own_state)
         if own_state:
             is_own = is_for_all or self._is_elastic
             own_state = own_state | {"saved_by": self._loaded.name if is_own else self.saver_of(own_state)}

@@ -55,7 +55,7 @@ class Place(NamedTuple):
     is_done: bool
     has_used_weights: bool
 
-    def waits_for(self, other: "Place") -> bool:
+    def waits_for(self, other: Place) -> bool:
         """Return whether this script has begun a collective call that the other has not."""
         return any(own > its for own, its in zip(self.calls, other.calls, strict=True))
 

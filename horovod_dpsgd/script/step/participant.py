@@ -131,7 +131,11 @@ class Participant:
 
     def take_loaded_options(self) -> None:
         """Continue with the options of the state that rank 0 has loaded, if any. Collective."""
-        options = self.algorithm.learners.fixed_group.broadcast(self.state_sync.loaded.options)
+        self.take_options_of_first(self.state_sync.loaded.options)
+
+    def take_options_of_first(self, options: Options | None) -> None:
+        """Continue with the options that rank 0 passes, if any. Collective."""
+        options = self.algorithm.learners.fixed_group.broadcast(options)
         if options:
             self.take_options(options)
 

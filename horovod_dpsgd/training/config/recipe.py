@@ -373,8 +373,6 @@ class Recipe(BaseModel):
             raise ValueError("compile needs a C++ compiler, but none was found")
         if self.device == "cuda" and not torch.cuda.is_available():
             raise ValueError("device cuda: PyTorch finds no GPU here")
-        if self.shard_model and torch.__version__ < "2.7":
-            raise ValueError(f"shard_model needs PyTorch 2.7 or newer, not {torch.__version__}")
         return self
 
     def check_launcher(self, uses_mpi: bool = True) -> None:
@@ -516,5 +514,5 @@ def model_identity(model: object) -> object:
 def _is_json(value: Any) -> bool:
     try:
         return bool(json.loads(json.dumps(value, allow_nan=False)) == value)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return False

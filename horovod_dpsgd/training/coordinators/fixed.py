@@ -349,7 +349,7 @@ class LockstepCoordinator(FixedCoordinator):
         try:
             with super().running():
                 yield
-        except (Interrupted, CheckpointError):  # unlike other exceptions, they are raised on all ranks
+        except Interrupted, CheckpointError:  # unlike other exceptions, they are raised on all ranks
             self._rounds.close()
             raise
         self._rounds.close()

@@ -10,14 +10,12 @@ import stat
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection, Pipe
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 import torch
 from torch.overrides import TorchFunctionMode
 
 from horovod_dpsgd.system.processes import end_with_parent
-
-Result = TypeVar("Result")
 
 TIMEOUT = 60.0  # seconds. The user's code may wait for one of its threads, which a fork does not have
 
@@ -26,7 +24,7 @@ class CheckFailed(Exception):
     """A check has no result. The message gives the reason in one line."""
 
 
-def call(check: Callable[[], Result]) -> Result:
+def call[Result](check: Callable[[], Result]) -> Result:
     """Return `check()`, and discard what it prints or changes in memory. Raises CheckFailed."""
     receiver, sender = Pipe(duplex=False)
     with receiver, sender:

@@ -116,7 +116,7 @@ class Budget:
             self._gpu_bytes = torch.cuda.get_device_properties(index).total_memory
 
     @classmethod
-    def of(cls, recipe: Recipe, task: Task, learners: Learners) -> "Budget | None":
+    def of(cls, recipe: Recipe, task: Task, learners: Learners) -> Budget | None:
         """Return the run's budget, or None if its task cannot tell the size of the model in advance."""
         size = task.estimate_model_size() if isinstance(task, ShardableTask) else None
         return cls(recipe, size, learners) if size else None

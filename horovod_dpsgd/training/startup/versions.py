@@ -42,7 +42,7 @@ def _remedy(builds_of_torch: set[str]) -> str:
     if len(releases) == 1:
         return f"{remedy}. For one build of PyTorch, give `make env` the same TORCH_INDEX on each"
     oldest = min(releases - {MISSING}, key=_numbers)  # a newer driver also runs the build for an older one
-    return f"{remedy}. `make env` chooses PyTorch by a host's driver, so run `make env TORCH_VERSION={oldest}` on each"
+    return f"{remedy}. For one version of PyTorch, run `make env TORCH_VERSION={oldest}` on each"
 
 
 def _numbers(release: str) -> list[int]:

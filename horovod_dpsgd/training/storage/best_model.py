@@ -226,7 +226,7 @@ def record_in(path: Path, with_tensors: bool = True) -> Record | None:
         return None
     try:
         state = peek(path)
-    except (RuntimeError, pickle.UnpicklingError):  # such as TorchScript, or a pickled model
+    except RuntimeError, pickle.UnpicklingError:  # such as TorchScript, or a pickled model
         return None
     record = state.get("record") if isinstance(state, dict) else None
     return cast(Record, record) if isinstance(record, dict) and record.keys() >= Record.__required_keys__ else None

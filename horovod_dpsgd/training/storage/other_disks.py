@@ -38,7 +38,7 @@ class Progress(NamedTuple):
     has_events: bool = False
 
     @classmethod
-    def of(cls, folder: Path) -> "Progress":
+    def of(cls, folder: Path) -> Progress:
         saved = max(map(manifest.step_of, manifest.folders(folder / "checkpoints")), default=-1)
         ended = run_folder.read_result(folder).get("steps", -1)
         has_events = any(folder.glob("events.out.tfevents.*"))

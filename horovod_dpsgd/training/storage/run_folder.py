@@ -97,7 +97,7 @@ def read_result(folder: Path) -> dict[str, Any]:
     """Return the run's result. It is empty if the file is missing or damaged."""
     try:
         return dict(json.loads((folder / RESULT).read_text()))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
 
 

@@ -166,7 +166,7 @@ def _steps_of_result(path: Path, done: int) -> int:
     """Return the step at which a result is to be filed. A host that has missed some training has an earlier one."""
     try:
         return min(done, int(json.loads(path.read_text())["steps"]))
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return done
 
 
@@ -192,7 +192,7 @@ def git_revision() -> str | None:
     command = ["git", "-C", str(root), "describe", "--always", "--dirty", "--abbrev=12"]
     try:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
 
 
@@ -213,5 +213,5 @@ def _step_of(line: str) -> float:
     """Return the step of a line; infinity if it is damaged, as by a machine that lost power."""
     try:
         return float(json.loads(line)["step"])
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return math.inf

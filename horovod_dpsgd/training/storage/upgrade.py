@@ -153,7 +153,7 @@ def _recipe_to_25(keys: Keys) -> Keys:
 def _recipe_in_result(run: Path) -> Keys:
     try:
         return dict(json.loads((run / "result.json").read_text())["config"])
-    except (OSError, ValueError, LookupError, TypeError):  # the recipe may be a copy in any folder
+    except OSError, ValueError, LookupError, TypeError:  # the recipe may be a copy in any folder
         return {}
 
 

@@ -39,7 +39,7 @@ def _load(folder: Path) -> list[Stream] | None:
     try:
         entries = json.loads((folder / STREAMS).read_text())
         tables = np.asarray(np.load(folder / SEEK_TABLES, mmap_mode="r"))
-    except (OSError, ValueError, EOFError):  # it is made anew
+    except OSError, ValueError, EOFError:  # it is made anew
         return None
     streams = []
     for entry in entries:

@@ -1,12 +1,9 @@
 """Let the disks of a job write in stages, so that one that fails does not stop the others."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
-
-Result = TypeVar("Result")
 
 
 class Failures:
@@ -16,7 +13,7 @@ class Failures:
         self._disks = disks
         self._problems = [""] * disks.learners.size
 
-    def attempt(self, write: Callable[[], Result]) -> Result | None:
+    def attempt[Result](self, write: Callable[[], Result]) -> Result | None:
         """Return `write()`, or None if it fails or this rank's disk has failed before. Collective."""
         learners = self._disks.learners
         result = None

@@ -129,7 +129,7 @@ def local_folder(name: str) -> Path | None:
         import huggingface_hub
 
         cached = [huggingface_hub.try_to_load_from_cache(name, file) for file in ("config.json", "tokenizer.json")]
-    except (ImportError, ValueError, OSError):  # then it is no model of the hub, or the cache is closed
+    except ImportError, ValueError, OSError:  # then it is no model of the hub, or the cache is closed
         return None
     return next((Path(file).parent.resolve() for file in cached if isinstance(file, str)), None)
 

@@ -1,0 +1,1 @@
+"""Two plain DDP scripts, and what the import and one line make of them."""
