@@ -175,7 +175,7 @@ class Transcription(Task):
 
     def _substitute(self, damaged: Recording) -> Windows:
         """Return a batch of another recording, the same every time. If none can be read, the disk is at fault."""
-        for number in np.random.default_rng(damaged.digest).integers(self.samples, size=ATTEMPTS):
+        for number in np.random.default_rng(damaged.digest).integers(self.samples, size=ATTEMPTS).tolist():
             windows = self._decoder[self._request("train", [number], is_for_training=True)].windows
             if windows:
                 return windows

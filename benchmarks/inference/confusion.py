@@ -30,7 +30,7 @@ def draw(counts: np.ndarray, classes: Sequence[str], title: str, path: Path) -> 
         names = [name.encode(errors="replace").decode()[:NAME_LENGTH] for name in classes]
         axes.set_xticks(range(size), names, rotation=45, ha="right", rotation_mode="anchor", parse_math=False)
         axes.set_yticks(range(size), names, parse_math=False)
-    for row, column in np.argwhere(counts) if size <= MAX_COUNTED else ():
+    for row, column in np.argwhere(counts).tolist() if size <= MAX_COUNTED else ():
         color = "white" if percent[row, column] > 50 else "black"
         axes.text(column, row, str(counts[row, column]), ha="center", va="center", color=color, fontsize=8)
     try:

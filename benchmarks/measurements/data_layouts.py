@@ -30,7 +30,7 @@ LAYOUTS = ("class folders", "Kaggle", "imagefolder", "Parquet")
 def write_layouts(images: ImageFiles, root: Path) -> None:
     from pyarrow import Table, csv, parquet
 
-    samples = np.random.default_rng(0).permutation(len(images.files))[:IMAGES]
+    samples = np.random.default_rng(0).permutation(len(images.files))[:IMAGES].tolist()
     names = [f"{n}{images.path(n).suffix}" for n in samples]
     labels = images.labels[samples]
     for sample, name, label in zip(samples, names, labels, strict=True):

@@ -14,6 +14,7 @@ Table 6 (Appendix D) has the sizes of all networks, and the times of a step and 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import product
+from typing import Any
 
 import numpy as np
 from matplotlib.figure import Figure
@@ -105,7 +106,7 @@ def _figure(outcomes: Outcomes) -> Figure:
         for method, marker in zip(METHODS.values(), "sDov^x", strict=True):
             ratios = {x: _beside_ssgd(outcomes, cell) for cell, x in places.items() if cell.method == method}
             medians = {x: float(np.median(values)) for x, values in ratios.items() if values}
-            style = looks[method.label] | {"marker": marker, "markersize": 5}
+            style: dict[str, Any] = looks[method.label] | {"marker": marker, "markersize": 5}
             if any(cell.swept_value for cell in places):  # these have no order, so no line connects them
                 style["linestyle"] = "none"
             if medians:

@@ -104,7 +104,7 @@ def set_epoch(loader: Any, epoch: int) -> None:
     """Call this method on every part of the loader that has it."""
     parts = [getattr(loader, name, None) for name in ("dataset", "sampler", "batch_sampler")]
     for part in (loader, *parts, getattr(parts[-1], "sampler", None)):
-        if hasattr(part, "set_epoch"):
+        if part is not None and hasattr(part, "set_epoch"):
             part.set_epoch(epoch)
 
 

@@ -123,19 +123,19 @@ def held_out_by_class(
             is_held[leader] = True
             taken.update(group)
 
-    for label in np.argsort(sizes, kind="stable"):  # rare classes have the fewest groups to choose from
+    for label in np.argsort(sizes, kind="stable").tolist():  # rare classes have the fewest groups to choose from
         groups = np.unique(by_class[label])
         if excluded is not None:
             groups = groups[~excluded[groups]]
         wanted = _share(int(sizes[label]), fraction)
         groups = groups[_shuffled(names[groups].tolist())]
-        for leader in groups:
+        for leader in groups.tolist():
             if taken[label] >= wanted:
                 break
             take(leader, label, limit=2 * (wanted - taken[label]))  # a larger group would miss the share by more
         if not taken[label]:
-            for leader in sorted(groups, key=lambda leader: members[leader].total()):
-                take(leader, label, limit=0 if taken[label] else sizes[label])
+            for leader in sorted(groups.tolist(), key=lambda leader: members[leader].total()):
+                take(leader, label, limit=0 if taken[label] else int(sizes[label]))
     return is_held[leaders]
 
 

@@ -72,7 +72,7 @@ class ImageFiles:
     def checksums(self) -> list[int | None]:
         """Return for each class the CRC of its first file, or None if that is missing."""
         first = dict(zip(*np.unique(self.labels, return_index=True), strict=True))
-        paths = (self.path(first[label]) if label in first else None for label in range(len(self.classes)))
+        paths = (self.path(int(first[label])) if label in first else None for label in range(len(self.classes)))
         return [zlib.crc32(path.read_bytes()) if path and path.is_file() else None for path in paths]
 
     def state(self) -> list[tuple[str, int, int]]:

@@ -76,7 +76,7 @@ class Decoder(Dataset):
 
         None if all attempts fail: then the disk is at fault, not a single file.
         """
-        for candidate in np.random.default_rng(damaged).integers(len(self.files.labels), size=ATTEMPTS):
+        for candidate in np.random.default_rng(damaged).integers(len(self.files.labels), size=ATTEMPTS).tolist():
             with suppress(DataError):  # it is reported when it is requested itself
                 return candidate, view(self.files.path(candidate))
         return None

@@ -55,7 +55,7 @@ def learn(mode: str, seed: int, folder: Path) -> None:
         time.sleep(0.02)
     with (folder / f"{host}.jsonl").open("w", buffering=1) as lines:
         print([time.time(), -1, 0], file=lines)
-        options = MODES[mode] | {"topology": "matching", "local_checkpoints": True}
+        options: dict[str, Any] = MODES[mode] | {"topology": "matching", "local_checkpoints": True}
         optimizer = dpsgd.DecentralizedOptimizer(adam, layers, **options)
         torch.manual_seed(100 * seed + int(host[-1]))
         with optimizer.checkpointing(folder / host, every=SAVE_AT):

@@ -8,7 +8,7 @@ Both see the same windows. Runs that the file already has are not repeated.
 import json
 import tempfile
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -57,7 +57,7 @@ def main() -> None:
                     row = settings | _train(args.data, folder, settings) | {"machine": describe_machine()}
                     with args.output.open("a") as file:
                         print(json.dumps(row), file=file)
-                of_algo.append(row["loss"])
+                of_algo.append(cast(float, row["loss"]))
     ratios = [dpsgd / ssgd for ssgd, dpsgd in zip(losses["ssgd"], losses["dpsgd"], strict=True)]
     for name, values in {"SSGD": losses["ssgd"], "DPSGD": losses["dpsgd"], "ratio": ratios}.items():
         print(name, median_and_range(values, 3))

@@ -201,7 +201,7 @@ def _buckets(rows: Sequence[tuple[Tensor, ...]], gpu_limit: int) -> Iterator[lis
     A bucket has a list with the row of each of its pieces, and then a list of pieces for each column.
     """
     limit = CPU_PIECE if rows[0][0].is_cpu else gpu_limit
-    pieces = []
+    pieces: list[tuple[Any, ...]] = []
     for index, row in enumerate(rows):
         count = local(row[0]).numel() // limit + 1
         chunks = (local(t).chunk(count) if count > 1 else [local(t)] for t in row)

@@ -91,7 +91,7 @@ class Chunks:
                 tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
             first = max(low, start)
             last = min(high, start + size)
-            offset += tensor.storage_offset() + first - start
+            offset += int(tensor.storage_offset()) + first - start
             pieces.append(tensor.as_strided((last - first,), (1,), offset))
             places.append(flat[first - low : last - low])
         return pieces, places, copies

@@ -73,7 +73,7 @@ class StandIn(ABCMeta):
         return original(cls).__bases__  # `remove_parametrizations` restores the first
 
     @property
-    def __base__(cls) -> type | None:
+    def __base__(cls) -> type | None:  # type: ignore[misc]
         return original(cls).__base__
 
     @property

@@ -122,7 +122,8 @@ class Sharded(Replica):
 
     def _portable(self, own: State, convert: Callable[[Any, Any], Any], separator: str = ".") -> State:
         """Return the entries that do not depend on the shards, and an outer optimizer's with `convert`ed tensors."""
-        portable = {key: own[key] for key in PORTABLE if key in own} | {"wrapped": {}, "left_out": {}}
+        portable = {key: own[key] for key in PORTABLE if key in own}
+        portable.update(wrapped={}, left_out={})
         outer = own.get("outer")
         if outer:
             named = dict(self.sharded_model.named_parameters())

@@ -58,7 +58,7 @@ def default_folder(job: str, recipe: Recipe) -> Path:
     and the others have that format's defaults.
     """
     later_keys = {"chat_version", "damp_gradients", "scale_clipping"}
-    keys = recipe.model_dump(mode="json", exclude=later_keys) | {"format": 20, "auto_choice": {}}
+    keys: dict[str, Any] = recipe.model_dump(mode="json", exclude=later_keys) | {"format": 20, "auto_choice": {}}
     keys["rescale_updates"] &= "rescale_updates" in recipe.model_fields_set
     keys["auto_topology"] &= not recipe.has_default_topology
     checksum = zlib.crc32((job + recipe_yaml.dump(keys)).encode())
