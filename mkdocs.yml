@@ -25,7 +25,7 @@ nav:
       - Checkpoints: docs/checkpoints.md
       - Adam and the learning rate: docs/rescaling.md
   - Clusters:
-      - Several GPUs per host: docs/hosts.md
+      - Several hosts: docs/hosts.md
       - Compression for slow links: docs/compression.md
       - Stragglers: docs/stragglers.md
       - MPI and GPUs: docs/cluster.md

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 def train(model, optimizer):
     model(torch.tensor([(-1.0) ** dist.get_rank()])).backward()
     optimizer.step()
-    torch.save(model.module.state_dict(), f"rank-{dist.get_rank()}.pt")
+    torch.save({name: p.data for name, p in model.module.named_parameters()}, f"rank-{dist.get_rank()}.pt")
 
 os.chdir(sys.argv[1])
 dist.init_process_group("gloo")
@@ -30,12 +30,11 @@ def after_the_diff():
 
 
 @pytest.mark.mpi
-@pytest.mark.parametrize(("ranks_per_learner", "do_ranks_differ"), [('"host"', False), ("1", True)])
-def test_the_diff_saves_the_mean_of_the_learners(torchrun, tmp_path, ranks_per_learner, do_ranks_differ):
-    (tmp_path / "train.py").write_text(after_the_diff().replace('"host"', ranks_per_learner))
+def test_the_diff_saves_the_mean_of_the_learners(torchrun, tmp_path):
+    (tmp_path / "train.py").write_text(after_the_diff())
     torchrun(2, tmp_path / "train.py", tmp_path)
     first, second, saved = (torch.load(tmp_path / f"{name}.pt")["weight"] for name in ("rank-0", "rank-1", "model"))
-    assert bool(first != second) == do_ranks_differ
+    assert first != second
     torch.testing.assert_close(saved, (first + second) / 2)
 
 

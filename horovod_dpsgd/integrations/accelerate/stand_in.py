@@ -72,8 +72,8 @@ class StandIn(ABCMeta):
     def __bases__(cls) -> tuple[type, ...]:  # type: ignore[override]
         return original(cls).__bases__  # `remove_parametrizations` restores the first
 
-    @property
-    def __base__(cls) -> type | None:  # type: ignore[misc]
+    @property  # type: ignore[misc]
+    def __base__(cls) -> type | None:
         return original(cls).__base__
 
     @property
