@@ -2,7 +2,7 @@
 
     import horovod_dpsgd as dpsgd
 
-    optimizer = dpsgd.DecentralizedOptimizer(optimizer, model, topology="matching")
+    optimizer = dpsgd.DecentralizedOptimizer(optimizer, model)
     sampler = DistributedSampler(data, num_replicas=dpsgd.size(), rank=dpsgd.rank())
 
 Needs torch and numpy, and MPI only for jobs that mpirun starts; Horovod is neither imported nor started.

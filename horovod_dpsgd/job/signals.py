@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from enum import IntEnum
+from functools import partial
 from types import FrameType
 from typing import Any, Literal
 
@@ -23,6 +24,7 @@ import torch
 
 from horovod_dpsgd.job.groups import Done
 from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.system import children
 from horovod_dpsgd.system.processes import is_elastic, sparing_children
 
 log = logging.getLogger(__name__)
@@ -153,6 +155,12 @@ class DeferredSignals(Requests):
         self.wants_save = False
         self.handler_exit: SystemExit | None = None
         os.register_at_fork(after_in_child=self._after_fork)
+
+    @contextmanager
+    def listening(self) -> Iterator[None]:
+        """As in `Requests`. A DataLoader's workers that start inside the block outlive a scheduler's signal."""
+        with super().listening(), children.running_first(partial(spare_loader_worker, os.getpid())):
+            yield
 
     def _after_fork(self) -> None:
         if signal.getsignal(signal.SIGTERM) == self._handle:

@@ -8,6 +8,6 @@ import signal
 import sys
 from functools import partial
 
-if "multiprocessing.forkserver" in sys.orig_argv[-1]:
+if any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv):
     usual_handler = signal.signal(signal.SIGTERM, signal.SIG_IGN)
     os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, usual_handler))

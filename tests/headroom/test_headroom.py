@@ -102,7 +102,6 @@ def test_any_script_is_judged(headroom, loaded_python, monkeypatch, tmp_path, ca
     said = " ".join(capsys.readouterr().out.split())
     assert "0.125 (125000 fails) 0.125 (125000 fails)" in said
     assert "SSGD's gradients were sent after the backward pass" in said, "nothing overlaps there"
-    assert "The DPSGD runs used rescale_updates=True" in said
     written = json.loads((tmp_path / "runs/headroom/headroom.json").read_text())
     assert written["learners"] == 2 and written["speed"] is None and abs(written["loss_change"]) < 0.5
 
@@ -493,25 +492,6 @@ def test_every_command_is_one_that_training_takes(over, algo, recipe, tmp_path):
         assert schedule(118) == asked.lr and not asked.diagnostics
         value = {"lr": asked.lr, "batch": asked.batch_size, "warmup": asked.warmup_steps(10_000)}[over]
         assert value == pytest.approx(rung.value)
-
-
-@pytest.mark.parametrize(
-    ("optimizer", "arguments", "rescales"),
-    [
-        ("adamw", (), True),
-        ("sgd", (), False),
-        ("adamw", ("--set", "rescale_updates=false"), False),
-        ("adamw", ("--recipe", "mine"), False),
-    ],
-)
-def test_recipes_are_rescaled_unless_the_user_has_chosen(optimizer, arguments, rescales, pilot, tmp_path, monkeypatch):
-    (tmp_path / "mine.yaml").write_text("rescale_updates: false")
-    pilot.result["config"]["optimizer"] = optimizer
-    monkeypatch.setattr(RecipeRuns, "_run", lambda *_: pilot)
-    runs = RecipeRuns(SearchOptions(str(tmp_path / "train.py"), arguments, "", tmp_path / "runs"))
-    runs.prepare()
-    assert ("--set=rescale_updates=true" in runs.command("name", "dpsgd", (), 0, 10)) == rescales
-    assert any("rescale_updates" in remark for remark in runs.remarks()) == rescales
 
 
 def test_trials_name_the_model_file_of_the_pilot(pilot, tmp_path, monkeypatch):

@@ -47,7 +47,7 @@ def test_an_unchanged_script_is_tried_as_if_it_had_the_line_and_the_rate(tried, 
     assert record["losses"] == pytest.approx(losses[1:13], rel=1e-5), "DDP leaves the first step out: it overflows"
     rates = [0.125 * (0.5 + step / 8) for step in range(1, 5)]
     assert record["rates"][:4] == seen(done)[1][1:5] == pytest.approx(rates), "schedulers read back what they set"
-    assert record["adopted"] and record["overlapped"] and record["rescaled"] == (algo == "dpsgd")
+    assert record["adopted"] and record["overlapped"]
 
 
 @pytest.mark.mpi
@@ -56,7 +56,6 @@ def test_a_trial_ends_while_a_learner_has_no_batches(tried, algo):
     done, reports = tried(algo, 1, 0.125, "uneven")
     record = json.loads(reports["record"])
     assert len(record["losses"]) == 12 and record["joins"] and not record["adopted"]
-    assert not record["rescaled"], "the script's own choice stays"
     assert record["losses"][-1] == pytest.approx(float(re.findall(r"seen 0 11 (\S+)", done.stdout)[0]))
 
 

@@ -123,7 +123,7 @@ def test_the_training_loop_all_reduces_during_the_backward_pass_with_the_result_
     assert f"order: last all-reduce twice all-reduce twice first all-reduce{3 * ' all-reduce'}\n" in done.stdout
 
 
-@pytest.mark.parametrize(("fits", "chosen"), [(7, 16), slow(64, 64)])
+@pytest.mark.parametrize(("fits", "chosen"), [(7, 32), slow(64, 64)])
 def test_a_run_measures_its_link_by_nccl(torchrun, tmp_path, fits, chosen):
     """The task is the user's own, so the timed step includes the GPU's warm-up."""
     program = (*COMPUTING, find_program("counting_task.py"), "--device=cuda", "--max-steps=2", "--output", tmp_path)

@@ -45,8 +45,13 @@ class Scheduler:
         self.current = self._choose()
         if self.current is not thread:
             loop, is_grad_enabled = asyncio._get_running_loop(), torch.is_grad_enabled()  # both are thread-local
+            task = loop and asyncio.current_task(loop)  # so is this
+            if task:
+                asyncio.tasks._leave_task(loop, task)
             self.current.greenlet.switch()
             asyncio._set_running_loop(loop)
+            if task:
+                asyncio.tasks._enter_task(loop, task)
             torch._C._set_grad_enabled(is_grad_enabled)
 
     def _choose(self):

@@ -84,7 +84,9 @@ class ReducedViews(Views):
         rgb = pixels.decoded(image, self.ranges, math.ceil(min(image.size) * self.size / min(height, width)))
         x = rgb.width / full_width
         y = rgb.height / full_height
-        return _resized(rgb.crop((left * x, top * y, (left + width) * x, (top + height) * y)), self.size, self.size)
+        # Pillow's own rounding of halves differs between its releases
+        box = round(left * x), round(top * y), round((left + width) * x), round((top + height) * y)
+        return _resized(rgb.crop(box), self.size, self.size)
 
     def _reduced(self, image: Image.Image) -> bytes:
         """Return an image file of about the needed area. It is lossless if the original is."""

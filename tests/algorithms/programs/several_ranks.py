@@ -99,6 +99,7 @@ def reference(steps=STEPS, parts=1, has_batch=lambda step, rank: True, skips=(),
 
 
 def wrap(model, make=lamb, **options):
+    options = {"rescale_updates": False, "scale_clipping": False} | options
     return dpsgd.DecentralizedOptimizer(make(model), model, ranks_per_learner=K, stall_timeout=60, **options)
 
 

@@ -81,6 +81,7 @@ def train(job: Learners, net: nn.Module, steps: range, state: dict | None = None
         optimizer.step()
     state = optimizer.state_dict()
     optimizer.close()
+    net.load_state_dict(state["decentralized"]["model"])  # its own weights, instead of the mean
     return state
 
 

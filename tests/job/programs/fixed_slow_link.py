@@ -11,7 +11,7 @@ import torch
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.averaging import average_
-from horovod_dpsgd.script import run
+from horovod_dpsgd.script import lifetime, run
 
 SIZE = 2**18
 learners, folder, sizes = dpsgd.init(), Path(sys.argv[1]), []
@@ -44,7 +44,8 @@ def train(disk, steps, **options):
             weights.grad = torch.randn(SIZE)
             optimizer.step()
         raise InterruptedError
-    optimizer.close()
+    with patch.object(lifetime, "_keep_mean"):  # only the bytes of the checkpoints count
+        optimizer.close()
     learners.barrier()
     return seen
 

@@ -44,8 +44,8 @@ def train(model, wrappers, schedulers, until=STEPS):
 expected = train(*make("separate"))
 assert torch.equal(train(*make("list")), expected)
 assert torch.equal(train(*make("one scheduler")), expected)
-rescaled = train(*make("list", rescale_updates=True))
-assert not torch.allclose(rescaled, expected, atol=1e-3)
+plain = train(*make("list", rescale_updates=False))
+assert not torch.allclose(plain, expected, atol=1e-3)
 options = {"kind": AdamW, "rescale_updates": True, "compression": 8}
 assert torch.equal(train(*make("list", **options)), train(*make("groups", **options)))
 

@@ -67,7 +67,7 @@ with optimizer.averaged():
     torch.testing.assert_close(problems.flat(net), torch.stack(everyone).mean(0))
 assert torch.equal(problems.flat(net), everyone[job.rank])
 optimizer.close()
-assert torch.equal(problems.flat(net), everyone[job.rank]), "the model keeps its weights when the exchange is closed"
+torch.testing.assert_close(problems.flat(net), torch.stack(everyone).mean(0))
 assert "horovod" not in sys.modules, "DPSGD needs no Horovod"
 optimizer.close()
 with optimizer.averaged():

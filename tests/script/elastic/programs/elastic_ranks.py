@@ -81,6 +81,7 @@ def main(folder, wrapper, epochs, keywords):
         keywords |= {"mesh": mesh["replicate"]} if wrapper == "mesh" else {}
     elif wrapper != "plain":
         trained = nn.parallel.DistributedDataParallel(model)
+    keywords = {"rescale_updates": False, "scale_clipping": False} | keywords
     optimizer = dpsgd.DecentralizedOptimizer(optimizer_of(model), model, **keywords)
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 100 / (100 + step))
     optimizer.register_state(scheduler, average, owner := Owner())
