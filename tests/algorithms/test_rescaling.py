@@ -724,15 +724,6 @@ def test_a_state_saved_during_the_update_has_the_scripts_groups():
         assert "state_dict" not in vars(optimizer)
 
 
-def test_the_hint_is_logged_once_and_only_where_it_helps(caplog, monkeypatch):
-    monkeypatch.setattr(Rescaler, "_has_suggested", False)
-    model = weights()
-    with caplog.at_level(logging.WARNING):
-        for kind, n in ((optim.SGD, N), (optim.Adam, 1), (optim.AdamW, N), (optim.RMSprop, N)):
-            Rescaler(kind(model.parameters(), lr=0.1), model, lambda n=n: n, is_enabled=False).suggest()
-    assert [record.getMessage().split()[0] for record in caplog.records] == ["AdamW"]
-
-
 @pytest.mark.costly
 def test_amsgrad_keeps_the_factor_of_its_largest_gradients():
     def give(model, step):

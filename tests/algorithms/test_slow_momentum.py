@@ -151,7 +151,7 @@ def test_unsupported_optimizers_are_refused(kind, dtype, reason):
 
 
 def test_unsupported_options_are_refused():
-    assert "rescale_updates" in refusal(Mixing(), "matching", slow_momentum=True)
+    assert "rescale_updates" in refusal(Mixing(), "matching", rescale_updates=False, slow_momentum=True)
     assert "outer_lr" in refusal(Mixing(outer_lr=0.7), "matching", rescale_updates=True, slow_momentum=True)
 
 

@@ -13,14 +13,16 @@ def optimizer():
     return torch.optim.SGD([torch.zeros(1, requires_grad=True)], lr=1.0)
 
 
-def partner_check(optimizer, rank=0):
+def partner_check(optimizer, rank=0, refuse=None):
     parameters = SimpleNamespace(parameters=optimizer.param_groups[0]["params"])
     learners = SimpleNamespace(rank=rank)
-    return PartnerCheck(SimpleNamespace(optimizer=optimizer, parameters=parameters, learners=learners))
+    algorithm = SimpleNamespace(optimizer=optimizer, parameters=parameters, learners=learners)
+    algorithm.replica = SimpleNamespace(counterparts=SimpleNamespace(rank=0))
+    return PartnerCheck(algorithm, refuse)
 
 
-def compare_rates(optimizer, ours, theirs, rank=0):
-    comparison = partner_check(optimizer, rank)
+def compare_rates(optimizer, ours, theirs, rank=0, refuse=None):
+    comparison = partner_check(optimizer, rank, refuse)
     for mine, other in zip(ours, theirs, strict=True):
         optimizer.param_groups[0]["lr"] = mine
         comparison.note_rate()
@@ -32,6 +34,14 @@ def test_rates_that_stay_apart_are_named(optimizer, caplog):
     assert not caplog.text
     compare_rates(optimizer, [0.1] * 6, [0.1, 0.2, 0.2, 0.2, 0.2, 0.2])
     assert "the learning rate is 0.1 on learner 0 and 0.2 on learner 1" in caplog.text
+
+
+@pytest.mark.parametrize(("theirs", "is_refused"), [(0.2, True), (0.1005, False), (-0.2, False)])
+def test_only_a_clear_difference_without_an_excuse_ends_the_job(optimizer, theirs, is_refused):
+    """A partner that has left out an update sends its rate with a minus sign."""
+    reasons = []
+    compare_rates(optimizer, [0.1] * 6, [theirs] * 6, refuse=reasons.append)
+    assert bool(reasons) == is_refused
 
 
 def test_a_partner_that_is_a_step_ahead_has_the_schedule_s_next_rate(optimizer, caplog):

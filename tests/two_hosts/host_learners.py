@@ -47,13 +47,9 @@ def reference() -> nn.Module:
     return models[job.node_of[job.rank]]
 
 
-for _ in range(2):  # the first of these suggests topology="auto"
-    large = nn.Linear(1000, 1000)
-    dpsgd.DecentralizedOptimizer(torch.optim.SGD(large.parameters(), RATE), large).close()
-dpsgd.DecentralizedOptimizer(torch.optim.AdamW(large.parameters()), large, compression="bfloat16").close()
-
 model = nn.parallel.DistributedDataParallel(network()) if "--ddp" in sys.argv else network()
-optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), RATE), model, ranks_per_learner="host")
+sgd = torch.optim.SGD(model.parameters(), RATE)
+optimizer = dpsgd.DecentralizedOptimizer(sgd, model, ranks_per_learner="host", compression="none")
 for step in range(WARM_UP + STEPS):
     if step == WARM_UP:
         before = bytes_sent()

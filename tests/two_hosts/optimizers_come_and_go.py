@@ -17,7 +17,7 @@ import horovod_dpsgd as dpsgd
 SMALL, LARGE = 1000, 1_500_000  # weights that travel as one packet, and those that are put in place
 KINDS = [
     (SMALL, {"ranks_per_learner": 1}),
-    (LARGE, {"ranks_per_learner": 1}),
+    (LARGE, {"topology": "matching"}),
     (LARGE, {"topology": "auto"}),
     (SMALL, {"asynchronous": True}),
 ]

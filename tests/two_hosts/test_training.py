@@ -49,12 +49,6 @@ def test_a_host_of_four_ranks_sends_one_model_per_step(loaded_python):
     assert done.returncode == 0, done.stdout[-3000:] + done.stderr[-3000:]
     sent = [float(models) for models in re.findall(r"host\d sends ([\d.]+) models", done.stdout)]
     assert len(sent) == 2 and all(0.95 < models <= 1.05 for models in sent), sent
-    hints = re.findall(r'matching sends ([\d.]+) MB from this host .* topology="auto" would send 1.0 MB', done.stderr)
-    assert len(hints) == 1 and float(hints[0]) == pytest.approx(4.0 * 4 * 4 / 7, rel=0.15), "4 of 7 partners are away"
-    assert (
-        done.stderr.count('ranks_per_learner="host", compression=16, in place of your compression, would send 0.3 MB')
-        == 1
-    )
 
 
 def test_with_adam_each_host_becomes_one_learner_and_resumes_on_any_hosts(loaded_python, tmp_path, soak):

@@ -53,7 +53,7 @@ first, second = (make("list", rescale_updates=True) for _ in range(2))
 train(*first, until=12)
 for old, new in zip(first[1] + first[2], second[1] + second[2], strict=True):
     new.load_state_dict(old.state_dict())
-assert torch.equal(train(*second), rescaled)
+assert torch.equal(train(*second), expected)
 
 model, (optimizer,), _ = make("list")
 set_optimizer_state_dict(model, optimizer, get_optimizer_state_dict(first[0], first[1][0]))

@@ -67,7 +67,7 @@ if __name__ == "__main__":  # a worker of the loader imports this file
                         os.getpid(),
                         os.getpid(),
                     ):
-                        subprocess.run(["sh", "-c", f"kill -s {event[3:]} {pid}"], check=True)  # as a scheduler does
+                        subprocess.run(["sh", "-c", f"kill -s {event[3:]} {pid}"], check=True)  # like a scheduler
                 optimizer.zero_grad()
                 (model(samples[:, None] / 48) - 1).square().mean().backward()
                 optimizer.step()

@@ -223,7 +223,7 @@ def _decoder(av: Any, stream: Stream) -> Any:
 def _track(av: Any, file: BinaryIO, stream: Stream) -> Iterator[Any]:
     """Open the first audio track."""
     view = View(file, stream.start, stream.stop)
-    with av.open(view, "r", stream.format, container_options=NO_OTHER_INPUTS, metadata_errors="replace") as container:
+    with av.open(view, "r", stream.format, container_options=NO_OTHER_INPUTS) as container:
         tracks = [track for track in container.streams.audio if track.codec_context]
         if not tracks:
             raise DataError(f"{file.name} has no audio track that can be decoded")

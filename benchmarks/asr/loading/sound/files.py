@@ -20,6 +20,7 @@ from benchmarks.asr.loading.sound.streams import Stream, read_at, search, size_o
 from horovod_dpsgd.errors import DataError
 
 USUAL_RATES = range(4_000, 400_000)
+BUFFER_BYTES = 2**13  # Python's default is 16 times that, which each seek to an excerpt would read
 MIN_CACHED = 2**17  # bytes. A smaller file is quickly scanned again
 LARGEST_CLIP = 2**21  # bytes
 MIN_JOINED = 128  # bytes of a file. Anything shorter is only a header, such as that of another Ogg track
@@ -67,7 +68,7 @@ def opened(path: Path, excerpt: Excerpt) -> Iterator[AudioFile]:
 
 
 def needs_pyav(path: Path) -> bool:
-    with path.open("rb") as file:
+    with path.open("rb", BUFFER_BYTES) as file:
         return bool(containers.format_of(read_at(file, mp3.after_tags(file, 0), sndfile.HEADER)))
 
 
@@ -75,14 +76,14 @@ def _source(path: Path, excerpt: Excerpt) -> BinaryIO:
     """Return the file itself, or the audio that a program or an archive gives for it."""
     if excerpt.command:
         return BytesIO(pipelines.output(excerpt.command))
-    with path.open("rb") as file:
+    with path.open("rb", BUFFER_BYTES) as file:
         if excerpt.offset is not None:
             header = read_at(file, excerpt.offset, 8)
             return BytesIO(header + file.read(int.from_bytes(header[4:], "little")))
         header = file.read(sndfile.HEADER)
     if b"embedded-shorten" in header:  # a compression of SPHERE files that soundfile does not read
         return BytesIO(pipelines.output((("sph2pipe", "-f", "wav", str(path)),)))
-    return path.open("rb")
+    return path.open("rb", BUFFER_BYTES)
 
 
 def _streams(path: Path, file: BinaryIO, excerpt: Excerpt) -> list[Stream]:
