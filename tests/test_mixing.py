@@ -13,7 +13,7 @@ def test_asynchronous_jobs_take_every_compression(compression):
 @pytest.mark.parametrize(
     ("keys", "topology", "mode", "words"),
     [
-        ({"compression": "auto"}, "matching", {}, "needs asynchronous=True"),
+        ({"compression": "auto"}, "matching", {"elastic": True}, "needs asynchronous=True"),
         ({"mixing_strength": 0.5}, "matching", {"asynchronous": True}, "but not mixing_strength"),
         ({"compression": 8, "outer_lr": 0.7}, "matching", {}, "outer_lr needs the average of all weights"),
         ({"compression": "bfloat16"}, "hierarchical", {}, "no weights in bfloat16"),

@@ -10,8 +10,7 @@ import torch
 @contextmanager
 def full_precision() -> Iterator[None]:
     """Inside the block, neither autocast nor TF32 rounds the factors of a product of float32 tensors."""
-    on_cpu = getattr(torch.backends.mkldnn, "matmul", None)  # from PyTorch 2.9 on, each backend has its own setting
-    backends = [torch.backends.cuda.matmul, on_cpu] if on_cpu else []
+    backends = [torch.backends.cuda.matmul, torch.backends.mkldnn.matmul]  # each has its own setting
     try:
         precision = torch.get_float32_matmul_precision()
     except RuntimeError:  # the script has used those settings, which must not be mixed with this older one

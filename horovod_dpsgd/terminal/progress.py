@@ -38,16 +38,15 @@ def bar(description: str, total: int | None = None, unit: str = "step", done: in
         unit: What is counted; "" for work without a count, whose elapsed time is shown if it takes long.
         leave: A full bar stays in the terminal.
     """
-    from tqdm import tqdm
-
+    make = _bar_class()
     options = {"desc": description, "total": total, "unit": unit, "initial": done}
     lines = None if sys.stderr.isatty() else _WholeLines(sys.stderr)
     if lines is not None:  # only the thread writes. Closing adds a last line if the thread has written one
-        shown = tqdm(**options, mininterval=math.inf, delay=math.inf, leave=True, file=lines)
+        shown = make(**options, mininterval=math.inf, delay=math.inf, leave=True, file=lines)
     elif unit:
-        shown = tqdm(**options, mininterval=1.0, leave=leave, dynamic_ncols=True)
+        shown = make(**options, mininterval=1.0, leave=leave, dynamic_ncols=True)
     else:
-        shown = tqdm(**options, bar_format=ELAPSED, delay=SECONDS_BETWEEN_LINES, leave=False, dynamic_ncols=True)
+        shown = make(**options, bar_format=ELAPSED, delay=SECONDS_BETWEEN_LINES, leave=False, dynamic_ncols=True)
     _bars[:] = [*(pair for pair in _bars if not pair[0].disable), (shown, lines)]
     _start_showing()
     return shown
@@ -72,6 +71,15 @@ def say(line: str) -> None:
     else:
         print(line, file=sys.stderr)
     sys.stderr.flush()
+
+
+@functools.cache
+def _bar_class() -> type[tqdm]:
+    """Return tqdm with a lock for threads. Its own is a named semaphore, which a job that ends abruptly would leak."""
+    from tqdm import tqdm
+
+    tqdm.set_lock(threading.RLock())
+    return tqdm
 
 
 @functools.cache

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
 
-from horovod_dpsgd.integrations.accelerate.prepared_model import NOTES_COMPILED_CALLS, Parts, Use, wrap
+from horovod_dpsgd.integrations.accelerate.prepared_model import Parts, Use, wrap
 
 ROWS = torch.ones(2, 4)
 
@@ -94,7 +94,7 @@ def test_only_a_call_of_the_wrapper_with_gradients_in_training_mode_is_training(
     model.eval()(ROWS)
     assert not use.is_trained
     model.train()(ROWS)
-    assert use.is_trained == (NOTES_COMPILED_CALLS or not is_compiled)
+    assert use.is_trained
 
 
 def test_the_class_of_the_wrapper_makes_ordinary_models():

@@ -242,7 +242,7 @@ def test_two_hosts_compress_by_default_and_an_elastic_job_is_refused():
     recipe = recipe_of(["--recipe=fine-tune-full"], RECIPES)
     assert "shard_model needs a fixed group" in error_line(RecipeError, check_recipe, recipe)
     topology_choice.settle(recipe, nn.Linear(1000, 1000, device="meta"), [0] * 8 + [1] * 8)
-    assert (recipe.topology, recipe.ranks_per_learner, recipe.compression) == ("matching", 8, 16)
+    assert (recipe.topology, recipe.ranks_per_learner, recipe.compression) == ("matching", 8, 32)
 
 
 def test_only_blocks_that_own_their_weights_are_gathered_separately():

@@ -58,7 +58,7 @@ def test_every_value_of_legacy_is_described():
 def test_the_table_of_combinations_names_exactly_the_refused_pairs():
     features = {  # the others have the same name in the table and in `mixing.REFUSED`
         "asynchronous=True": "asynchronous",
-        "asynchronous=False": "synchronous",
+        "asynchronous=False": "synchronous elastic",
         'compression="auto"': "compression=auto",
         'topology="hierarchical"': "hierarchical",
         'topology="hierarchical", compression=N': "compressed hierarchical",
@@ -222,4 +222,5 @@ def test_the_changelog_begins_with_this_version_and_dates_each_release():
 
 def test_ci_runs_every_python_that_the_package_claims():
     claimed = re.findall(r"Python :: (3\.\d+)", (REPOSITORY / "setup.cfg").read_text())
-    assert set(claimed) == set(re.findall(r'"(3\.\d+)"', (REPOSITORY / ".github/workflows/ci.yml").read_text()))
+    assert claimed == (REPOSITORY / ".python-version").read_text().split()
+    assert "python-version:" not in (REPOSITORY / ".github/workflows/ci.yml").read_text(), "CI reads that file"

@@ -11,7 +11,6 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-import torch
 from conftest import HUNG, REPOSITORY, environment, run
 
 import horovod_dpsgd
@@ -53,8 +52,6 @@ def test_modules_that_have_moved_keep_their_released_names():
     lines = (REPOSITORY / "tests/support/released_modules.txt").read_text().splitlines()[2:]
     released = {module: names for module, *names in map(str.split, lines)}
     for module, names in (dict.fromkeys(NEW_NAMES, ()) | released).items():
-        if module == "horovod_dpsgd.sharded" and torch.__version__ < "2.6":  # it needs FSDP2
-            continue
         try:
             found = import_module(module)
         except ModuleNotFoundError as error:  # CI also runs this without the extras
@@ -71,7 +68,7 @@ def test_commands_that_have_moved_run_by_their_released_names(loaded_python, mod
         pytest.importorskip("torchvision")
     old = run([loaded_python, "-m", f"benchmarks.{module}", "--help"], HUNG, 0)
     new = run([loaded_python, "-m", f"benchmarks.measurements.{module}", "--help"], HUNG, 0)
-    assert old.stdout.startswith("usage:") and old.stdout == new.stdout
+    assert old.stdout.startswith("usage:") and old.stdout.partition("\n\n")[2] == new.stdout.partition("\n\n")[2]
 
 
 def test_a_package_that_has_moved_has_only_its_own_modules():

@@ -3,10 +3,7 @@
 import re
 
 import pytest
-import torch
 from conftest import REPOSITORY, find_program
-
-pytestmark = pytest.mark.skipif(torch.__version__ < "2.6", reason="sharded models need PyTorch 2.6")
 
 
 @pytest.mark.mpi

@@ -13,7 +13,7 @@ import gc
 import importlib.util
 import inspect
 import itertools
-import multiprocessing.spawn  # noqa: F401 (it notes the real interpreter)
+import multiprocessing.spawn  # it notes the real interpreter
 import os
 import runpy
 import socket
@@ -49,6 +49,7 @@ def serve() -> list[str]:
     while (words := server.serve()) is None:
         pass
     sys.executable = os.path.join(folder, "python")  # for subprocesses; multiprocessing keeps the old value
+    multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # where its workers look for the script
     np.random.seed()
     return words
 

@@ -11,7 +11,7 @@ from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training.config import recipe_file
 
 error_line = partial(conftest.error_line, RecipeError)
-BASE = {"task": "mnist", "model": "mlp", "lr": 0.5, "batch_size": 100, "max_steps": 50}
+BASE = {"task": "mnist", "model": "mlp", "topology": "matching", "lr": 0.5, "batch_size": 100, "max_steps": 50}
 
 
 def load_text(folder, text, **overrides):

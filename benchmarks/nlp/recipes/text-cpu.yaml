@@ -15,6 +15,7 @@ data_options:
   heldout: valid
   heldout_blocks: 256       # every learner evaluates them all
 
+topology: auto
 optimizer: adam
 lr: 0.006
 warmup: 100

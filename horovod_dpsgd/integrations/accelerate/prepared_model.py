@@ -26,9 +26,6 @@ from torch.nn.modules.utils import consume_prefix_in_state_dict_if_present
 from horovod_dpsgd.integrations.accelerate import stand_in
 
 PREFIX = "module."  # of the keys in DDP's state dict
-# Whether a compiled call counts as training. That reads the slot `_dpsgd_parts`, which can make torch.export fail, so
-# exports must be left out. Before PyTorch 2.12, `is_exporting()` is missing, or true under torch.compile too
-NOTES_COMPILED_CALLS = torch.__version__ >= "2.12"
 
 
 def _refuse_join(*_args: Any, **_kwargs: Any) -> NoReturn:
@@ -141,7 +138,7 @@ class PreparedModel:
         if not torch.compiler.is_compiling():
             _follow_class(self)
             _note_call(self._dpsgd_parts)
-        elif NOTES_COMPILED_CALLS and not torch.compiler.is_exporting():
+        elif not torch.compiler.is_exporting():  # reading the slot `_dpsgd_parts` can make an export fail
             _note_call(self._dpsgd_parts)
         return super().__call__(*args, **kwargs)  # type: ignore[misc]
 

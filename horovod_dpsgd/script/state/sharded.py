@@ -17,6 +17,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
+from torch.distributed.fsdp import FSDPModule
+from torch.distributed.tensor import DTensor
 
 from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.algorithms.learner.replica import Replica, State
@@ -28,12 +30,6 @@ from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.state import by_number, own_names, with_metadata
 from horovod_dpsgd.script.state.registered import sharded_for
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
-
-try:
-    from torch.distributed.fsdp import FSDPModule
-    from torch.distributed.tensor import DTensor
-except ImportError as error:
-    raise MachineError(f"sharded models need PyTorch 2.6 or newer; with {torch.__version__}: {error}") from error
 
 # The rest of an optimizer's own state is laid out by shards: that of the codec, and a message in flight
 PORTABLE = ("format", "step", "saved_by", "options", "progress", "data_positions", "rescaling", "unaveraged")

@@ -26,7 +26,7 @@ def configure(are_fast: bool | None) -> None:
         cudnn.benchmark = cudnn.allow_tf32 = matmul.allow_tf32 = _has_enabled_tf32 = False
     elif are_fast and not (cudnn.deterministic or torch.are_deterministic_algorithms_enabled()):
         cudnn.benchmark = True
-        if getattr(matmul, "fp32_precision", "none") == "none":  # before PyTorch 2.9 a script's choice cannot be seen
+        if matmul.fp32_precision == "none":
             matmul.allow_tf32 = _has_enabled_tf32 = True
 
 
@@ -46,10 +46,10 @@ def full_precision() -> Iterator[None]:
 
 @contextmanager
 def _cudnn_without_tf32() -> Iterator[None]:
-    """Since PyTorch 2.9 each kind of operator has its own precision, and reading `allow_tf32` raises if they differ."""
-    operators = [getattr(cudnn, name) for name in ("conv", "rnn")] if hasattr(cudnn, "conv") else []
+    """Each kind of operator has its own precision, and reading `allow_tf32` raises if they differ."""
+    operators = [getattr(cudnn, name) for name in ("conv", "rnn")]
     precisions = [operator.fp32_precision for operator in operators]
-    was_allowed = "tf32" in precisions if operators else cudnn.allow_tf32
+    was_allowed = "tf32" in precisions
     cudnn.allow_tf32 = False  # this sets both interfaces, and PyTorch's own code still reads the older one
     try:
         yield

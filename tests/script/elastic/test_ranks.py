@@ -12,7 +12,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from torch.testing import assert_close
 
 pytestmark = pytest.mark.mpi
-needs_fsdp = pytest.mark.skipif(torch.__version__ < "2.6", reason="sharded models need PyTorch 2.6")
+
 
 PROGRAM = find_program("elastic_ranks.py")
 
@@ -58,7 +58,6 @@ def check_equation_2(everyone, epochs):
         assert (seen["is_first"], seen["mean_rank"]) == (rank == 0, ranks - 0.5)
 
 
-@needs_fsdp
 def test_sharded_learners_train_by_equation_2_and_resume_with_other_ranks(loaded_python, torchrun, tmp_path):
     _, everyone = train(loaded_python, 2, 2, tmp_path, "fsdp", 3)
     check_equation_2(everyone, 3)
@@ -85,9 +84,9 @@ def test_unsharded_learners_train_by_equation_2(loaded_python, tmp_path, wrapper
     ("wrapper", "asynchronous"),
     [
         ("ddp", False),
-        pytest.param("fsdp", True, marks=needs_fsdp),
+        ("fsdp", True),
         pytest.param("ddp", True, marks=pytest.mark.slow),
-        pytest.param("fsdp", False, marks=[needs_fsdp, pytest.mark.slow]),
+        pytest.param("fsdp", False, marks=pytest.mark.slow),
     ],
 )
 def test_ranks_agree_through_a_death_and_a_preemption(loaded_python, tmp_path, wrapper, asynchronous):
@@ -121,7 +120,6 @@ def test_a_learner_ends_at_once_with_the_status_of_the_rank_that_has_failed(load
     assert done.stderr.endswith("with status 2: it is not replaced\n")
 
 
-@needs_fsdp
 @pytest.mark.slow
 def test_the_sharded_example_ends_at_its_loss_after_the_death_of_a_rank(loaded_python, tmp_path):
     def last_loss(*words):

@@ -226,7 +226,7 @@ def test_text_is_what_was_typed(folder, typed, place):
 def test_true_is_no_number(folder):
     text = yaml.safe_dump(BASE)
     line = error_line(load_text, folder, text + "warmup: yes\n")
-    assert line.endswith("some.yaml, line 6: warmup: a number is expected (given: True)")
+    assert line.endswith("some.yaml, line 7: warmup: a number is expected (given: True)")
     assert "eval_every" in error_line(lambda: load(folder, BASE, **recipe_file.parse_settings(["eval_every=true"])))
     assert load_text(folder, text + "checkpoint_every: no\n").checkpoint_every == 0
 
@@ -374,7 +374,7 @@ decays = (
 @fuzz
 @given(keys=valid_keys, decay=decays)
 def test_a_valid_recipe_comes_back_equal_and_its_rates_stay_in_bounds(folder, keys, decay):
-    recipe = load(folder, keys | decay)
+    recipe = load(folder, {"topology": "auto"} | keys | decay)
     (folder / "saved.yaml").write_text(recipe.text())
     assert recipe_file.load("saved", folder, {}) == recipe
     steps, schedule = recipe.total_steps(1000), make_schedule(recipe, 1000)

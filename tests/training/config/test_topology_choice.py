@@ -15,7 +15,7 @@ TWO_HOSTS = (0, 0, 1, 1)
 SGD = "--set optimizer=sgd"
 PAIRS = ("matching", "none", None)
 QUARTERS = ("hierarchical", 4, None)
-HOSTS = ("matching", 16, 2)
+HOSTS = ("matching", 32, 2)
 
 
 def read(words, program="cv"):
@@ -33,7 +33,10 @@ def choice(recipe):
 
 
 def in_format_18(keys):
-    return {key: value for key, value in keys.items() if key not in ("auto_choice", "auto_hosts")} | {"format": 18}
+    stored = {key: value for key, value in keys.items() if key not in ("auto_choice", "auto_hosts")} | {"format": 18}
+    if keys["diagnostics"]:
+        return stored | {"topology": "hierarchical", "compression": 4, "auto_keys": ["compression"]}
+    return stored | {"compression": 16} if keys["compression"] == 32 else stored
 
 
 def run_on(hosts, folder, words, fits, keeps_learners=True):
@@ -54,27 +57,27 @@ def test_only_the_recipes_for_ones_own_data_choose():
     paths = (REPOSITORY / "benchmarks").glob("*/recipes/*.yaml")
     choosing = {path.stem for path in paths if read(f"--recipe {path}").auto_topology}
     tuning = {f"fine-tune-{name}" for name in ("photos", "resnet", "encoder", "gpt2", "chat", "full", "whisper")}
-    assert choosing == tuning | {"speech-phones", "mnist-default"}
+    assert choosing == tuning | {"speech-phones", "mnist-default", "text-cpu"}
 
 
 @pytest.mark.parametrize(
     ("options", "expected"),
     [
         ("", HOSTS),
-        ("--set ranks_per_learner=1", ("hierarchical", 4, 1)),
+        ("--set ranks_per_learner=1", ("matching", "none", 1)),
         ("--set optimizer=lamb", HOSTS),
         ("--set slow_momentum=true", HOSTS),
-        ("--diagnostics", QUARTERS),
+        ("--diagnostics", PAIRS),
         (SGD, QUARTERS),
         (f"{SGD} --set compression=6", ("hierarchical", 6, None)),
-        (f"{SGD} --set compression=64", ("matching", 64, None)),
+        (f"{SGD} --set compression=64", ("doubling", 64, None)),
         ("--set compression=bfloat16", ("matching", "bfloat16", 2)),
-        ("--set outer_lr=0.7 --set mix_after_update=true", PAIRS),
+        ("--set outer_lr=0.7 --set mix_after_update=true", ("matching", "none", 2)),
         ("--topology matching", PAIRS),
         ("--set compression=64", ("matching", 64, 2)),
-        ("--set ranks_per_learner=host", ("matching", "none", "host")),
+        ("--set ranks_per_learner=host", ("matching", 32, "host")),
         ("--set mix_moments=true", PAIRS),
-        ("--algo adpsgd", PAIRS),
+        ("--algo adpsgd", ("matching", "auto", None)),
         ("--algo ssgd", PAIRS),
     ],
 )
@@ -88,7 +91,7 @@ def test_other_options_may_rule_the_choice_out(options, expected):
         ("ab", "", "none", PAIRS),
         ("ab", "", 32, ("matching", 32, None)),
         ("ab", SGD, 32, ("matching", 32, None)),
-        ("ab", "--algo adpsgd", 32, PAIRS),
+        ("ab", "--algo adpsgd", 32, ("matching", "auto", None)),
         ("ab", "--set mix_moments=true", 32, PAIRS),
         ("ab", "--set compression=16", 32, ("matching", 16, None)),
         ("ab", "--set compression=none", 32, PAIRS),
@@ -97,10 +100,11 @@ def test_other_options_may_rule_the_choice_out(options, expected):
         ("abc", "", "none", PAIRS),
         ("abc", "", 16, ("doubling", 16, None)),
         ("abc", "--set compression=16", 7, ("doubling", 16, None)),
-        ("abc", SGD, 16, ("matching", 16, None)),
-        ("aab", "", 16, ("matching", 16, None)),
+        ("abc", SGD, 16, ("doubling", 16, None)),
+        ("aab", "", 16, ("doubling", 16, None)),
         ("aaaabb", "", 32, ("doubling", 32, 2)),
-        ("aaabb", "", 32, ("hierarchical", 32, None)),
+        ("aaabb", "", 32, ("doubling", 32, None)),
+        ("aaabb", SGD, 32, ("hierarchical", 32, None)),
         ("aabb", SGD, 32, ("hierarchical", 32, None)),
     ],
 )
@@ -190,9 +194,9 @@ def test_single_ranks_keep_a_none_that_the_file_of_a_resume_names(tmp_path):
 
 
 @pytest.mark.parametrize("options", ["", SGD])
-def test_single_ranks_keep_a_none_that_larger_hosts_have_replaced(tmp_path, options):
+def test_a_named_none_stays_on_any_hosts(tmp_path, options):
     (tmp_path / "new").mkdir()
-    assert run_on("aabb", tmp_path, f"--recipe fine-tune-resnet --set compression=none {options}", 32)[1] == 32
+    assert run_on("aabb", tmp_path, f"--recipe fine-tune-resnet --set compression=none {options}", 32)[1] == "none"
     assert run_on("ab", tmp_path / "new", f"--recipe {tmp_path}/config.yaml", 32) == PAIRS
 
 
@@ -261,7 +265,7 @@ def test_a_new_run_with_a_stored_recipe_chooses_again(tmp_path, options, node_of
 def test_host_learners_resume_with_diagnostics(tmp_path, again):
     (tmp_path / "config.yaml").write_text(started("--recipe fine-tune-resnet").text())
     assert choice(read(f"{again} --output {tmp_path} --resume --diagnostics")) == HOSTS
-    assert choice(started(f"{again} --init-from {tmp_path} --diagnostics")) == QUARTERS
+    assert choice(started(f"{again} --init-from {tmp_path} --diagnostics")) == PAIRS
 
 
 @pytest.mark.parametrize(
@@ -270,10 +274,10 @@ def test_host_learners_resume_with_diagnostics(tmp_path, again):
         ("", {"topology": "ring"}, False, ("ring", "none", None)),
         ("", {"topology": "hierarchical", "compression": 8}, False, ("hierarchical", 8, None)),
         (SGD, {"topology": "matching"}, False, PAIRS),
-        ("", {"ranks_per_learner": 1}, False, ("hierarchical", 4, 1)),
-        ("", {"ranks_per_learner": "host"}, False, ("matching", "none", "host")),
-        ("", {"ranks_per_learner": 2}, True, ("matching", "none", 2)),
-        ("", {"auto_topology": False}, False, ("matching", 16, 4)),
+        ("", {"ranks_per_learner": 1}, False, ("matching", "none", 1)),
+        ("", {"ranks_per_learner": "host"}, False, ("matching", 32, "host")),
+        ("", {"ranks_per_learner": 2}, True, ("matching", 32, 2)),
+        ("", {"auto_topology": False, "compression": 16}, False, ("matching", 16, 4)),
         ("", {}, True, HOSTS),
         ("--diagnostics", {"diagnostics": False}, False, HOSTS),
     ],
@@ -321,7 +325,7 @@ def test_a_resume_may_name_its_topology_after_a_job_that_failed_in_its_first_ste
 
 
 def test_a_resume_that_names_its_topology_leaves_the_choice_open_for_new_runs(tmp_path):
-    assert run_on("aabb", tmp_path, "--recipe fine-tune-resnet", 16) == HOSTS
+    assert run_on("aabb", tmp_path, "--recipe fine-tune-resnet", 32) == HOSTS
     assert run_on("aaaabbbb", tmp_path, "--topology matching", 7, keeps_learners=False) == HOSTS
     assert choice(started(f"--init-from {tmp_path}", (0,))) == PAIRS
 

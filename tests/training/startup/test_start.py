@@ -135,6 +135,7 @@ def test_few_photos_freeze_pretrained_statistics_for_the_whole_run(tmp_path, ran
 def test_the_default_recipe_takes_the_options_of_the_papers(options):
     default, papers = (settled(f"--recipe {name} {options}", 5) for name in ("mnist-default", "mnist"))
     different = {key for key, value in default if value != getattr(papers, key)}
+    different -= {"rescale_updates", "scale_clipping"}  # the paper has plain eq. 2
     assert different <= {"lr", "topology", "auto_topology", "auto_choice", "decay", "decay_epochs", "decay_gamma"}
     assert not papers.decay_epochs
 

@@ -11,11 +11,13 @@ import random
 import re
 import shutil
 import threading
+import time
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count, product
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -228,7 +230,7 @@ def test_only_a_network_file_system_is_given_time_to_show_a_file(tmp_path, monke
 
     waits = []
     monkeypatch.setattr(disks_module, "CACHE_SECONDS", 0.05)
-    monkeypatch.setattr(disks_module.time, "sleep", waits.append)
+    monkeypatch.setattr(disks_module, "time", mock.Mock(wraps=time, sleep=waits.append))  # other threads sleep too
     monkeypatch.setattr(mounts, "MOUNTS", tmp_path / "mounts")
     for kind, must_wait in (("ext4", False), ("nfs4", True)):
         mounts.MOUNTS.write_text(f"server:/ / nfs rw 0 0\nsource {tmp_path}/my\\040disk {kind} rw 0 0\n")

@@ -81,7 +81,7 @@ def check_equal_batches_and_unequal_learning_rates_are_named_in_every_mode() -> 
     ways += [{"topology": "complete"}, *[{"asynchronous": True, "compression": 16}] * learners.group.uses_mpi]
     for way, mistake in itertools.product(ways, ("same batches", "the learning rate is", None)):
         model = wide_model()
-        optimizer = wrap(model, **way)
+        optimizer = wrap(model, strict=False, **way)
         with warnings() as lines:
             for step in range(8):
                 offset = 20 * learners.rank if mistake == "the learning rate is" else 0

@@ -91,6 +91,7 @@ def check_a_state_leaves_a_frozen_base_out_and_loads_without_compile() -> None:
     saved = optimizer.state_dict()
     assert [name[10:] for name in saved["decentralized"]["model"]] == ["0.1.bias", "1.weight", "1.bias"]
     train(model, optimizer, 1)
+    own = problems.flat(model)
     optimizer.close()
     for has_other_base in (False, True):
         again = make()
@@ -100,7 +101,7 @@ def check_a_state_leaves_a_frozen_base_out_and_loads_without_compile() -> None:
         with warnings() as lines:
             train(again, optimizer, 1)
         assert ["frozen weights differ" in line for line in lines] == [True] * has_other_base
-        assert torch.equal(problems.flat(again), problems.flat(model)) != has_other_base
+        assert torch.equal(problems.flat(again), own) != has_other_base
         assert "0.1.bias" in optimizer.state_dict()["decentralized"]["model"]
         optimizer.close()
 

@@ -77,8 +77,8 @@ def check_a_quantized_tensor_subclass_is_broadcast_and_resumed() -> None:
         with warnings() as lines:
             optimizer.load_state_dict(saved)
             train(again, optimizer, 1)
-        assert torch.equal(again.head.weight, model.head.weight) and not lines, lines
         optimizer.close()
+        assert torch.equal(again.head.weight, model.head.weight) and not lines, lines
 
 
 def with_mask() -> nn.Module:
@@ -156,8 +156,8 @@ def check_a_model_resumes_that_cannot_load_its_state_dict_strictly() -> None:
             optimizer.load_state_dict(saved)
         assert ["0.bias, 0.weight" in line for line in lines] == [True] * (before is not after), lines
         train(again, optimizer, 1)
-        assert torch.equal(problems.flat(again), problems.flat(model))
         optimizer.close()
+        assert torch.equal(problems.flat(again), problems.flat(model))
 
 
 def check_parameters_may_require_gradients_only_during_their_passes() -> None:

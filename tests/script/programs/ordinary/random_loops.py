@@ -72,7 +72,7 @@ def run(loop: Loop, actions: list[list[Action]]) -> None:
     problems.seed(0)
     module = nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 3)).double()
     start, model = copy.deepcopy(module), DistributedDataParallel(module) if loop.has_ddp else module
-    optimizer, updates = wrap(model, stall_timeout=20), []
+    optimizer, updates = wrap(model, stall_timeout=20, scale_clipping=False), []
     optimizer.register_step_post_hook(lambda *_: updates.append(batch))
     reset = (model if loop.resets_by_model else optimizer).zero_grad
     for batch, of_ranks in enumerate(actions):
@@ -98,7 +98,7 @@ def run(loop: Loop, actions: list[list[Action]]) -> None:
     weights, steps = by_equation_2(start, actions, optimizer.algorithm.topology)
     assert updates == [batch for batch, of_ranks in enumerate(actions) if of_ranks[learners.rank].ending != "skip"]
     assert optimizer.steps_taken == steps, (loop, actions)
-    torch.testing.assert_close(problems.flat(module), weights[learners.rank], msg=f"{loop} {actions}")
+    torch.testing.assert_close(problems.flat(module), weights.mean(0), msg=f"{loop} {actions}")
 
 
 @ANSWERING_SOON

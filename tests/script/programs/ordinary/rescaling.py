@@ -64,8 +64,8 @@ def check_a_rescaled_run_resumes_exactly() -> None:
     optimizer.load_state_dict(state)
     for step in range(8, 18):
         train(resumed, optimizer, step)
-    assert torch.equal(problems.flat(resumed), problems.flat(model))
     optimizer.close()
+    assert torch.equal(problems.flat(resumed), problems.flat(model))
 
 
 def check_noise_that_learners_share_is_not_made_up_for() -> None:
@@ -113,8 +113,8 @@ def check_simulated_learners_take_the_same_steps() -> None:
                 p.grad = p.detach() - target
             optimizer.step()
             simulated.step(step, weights - targets, lr=0.01)
-        optimizer.close()
         torch.testing.assert_close(problems.flat(model).float(), weights[learners.rank])
+        optimizer.close()
 
 
 def check_a_run_resumes_exactly_while_profiles_travel() -> None:
