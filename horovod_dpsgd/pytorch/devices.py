@@ -1,7 +1,5 @@
 """Identify a GPU, and read small results from it without waiting for it."""
 
-import os
-
 import torch
 from torch import Tensor
 
@@ -14,11 +12,7 @@ def other_accelerator() -> str | None:
 
 def gpu_name(index: int) -> str:
     """Return a name of this process's GPU number `index` that is the same for all processes of its host."""
-    properties = torch.cuda.get_device_properties(index)
-    if hasattr(properties, "uuid"):
-        return str(properties.uuid)
-    visible = [name.strip() for name in os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")]  # PyTorch 2.4
-    return visible[index] if any(visible) else str(index)
+    return str(torch.cuda.get_device_properties(index).uuid)
 
 
 class Readback:

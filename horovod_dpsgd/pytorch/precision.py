@@ -10,7 +10,7 @@ import torch
 @contextmanager
 def full_precision() -> Iterator[None]:
     """Inside the block, neither autocast nor TF32 rounds the factors of a product of float32 tensors."""
-    backends = [torch.backends.cuda.matmul, torch.backends.mkldnn.matmul]  # each has its own setting
+    backends = [torch.backends.cuda.matmul, torch.backends.mkldnn.matmul]  # type: ignore[attr-defined]
     try:
         precision = torch.get_float32_matmul_precision()
     except RuntimeError:  # the script has used those settings, which must not be mixed with this older one

@@ -8,7 +8,6 @@ import sys
 from types import SimpleNamespace
 
 import pytest
-import torch
 from conftest import HUNG, REPOSITORY, mpi_library, run, slow
 
 from benchmarks.measurements.harness.mpi import is_mpich
@@ -134,20 +133,6 @@ def test_gpus_are_compared_with_the_learners_of_their_host() -> None:
     assert (one_each.level, one_each.detail) == ("ok", "2 per host")
     short = findings.judge_gpus([on("a", {0}, gpus="xy")] * 2 + [on("b", {0}, node=1, gpus="z")] * 2)
     assert (short.level, short.detail) == ("warn", "1 per host; fewer than ranks on b")
-
-
-@pytest.mark.parametrize(
-    ("properties", "visible", "name"),
-    [({"uuid": "GPU-7"}, "3,5", "GPU-7"), ({}, "3,5", "5"), ({}, "", "1"), ({}, None, "1")],  # PyTorch 2.4 has no UUIDs
-)
-def test_a_gpu_has_one_name_on_its_host(
-    monkeypatch: pytest.MonkeyPatch, properties: dict[str, str], visible: str | None, name: str
-) -> None:
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda n: SimpleNamespace(**properties))
-    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
-    if visible is not None:
-        monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    assert probes.gpu_name(1) == name
 
 
 def test_versions_are_compared_between_hosts() -> None:

@@ -63,16 +63,6 @@ def test_a_learner_can_finish_its_step_after_the_host_of_the_store_has_ended():
     mailbox.announce("too late", [0])
 
 
-def test_gpus_are_told_apart_without_a_uuid(monkeypatch):
-    """PyTorch 2.4 has none."""
-    monkeypatch.setattr(torch.distributed, "is_nccl_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: SimpleNamespace())
-    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "3")
-    for other, expected in (("2", True), ("3", False)):
-        group = SimpleNamespace(node=0, size=2, gather=lambda own, _, other=other: [unpacked(own), (0, other)])
-        assert torch_distributed.can_use_nccl(group, torch.device("cuda", 0)) == expected
-
-
 @pytest.mark.parametrize(
     ("others", "warns"), [({}, True), ({"SLURM_STEP_NUM_TASKS": "1"}, False), ({"MPI_LOCALNRANKS": "2"}, False)]
 )
