@@ -201,7 +201,7 @@ class Whereabouts:
         """
         if done():  # the usual case, in every step
             if time.perf_counter() >= self._next_listening:
-                self._listen()  # or messages would pile up at a rank that never waits
+                self._listen(is_waiting=False)  # or messages would pile up at a rank that never waits
             return
         job = self.of_job
         start = time.perf_counter()
@@ -305,8 +305,8 @@ class Whereabouts:
 
     def answer_peers(self) -> None:
         """Answer the ranks that wait. A thread calls it, because the script may be blocked outside this library."""
-        if time.perf_counter() >= self._next_listening:
-            self._listen()
+        self._mailbox.fetch()
+        self._listen(is_waiting=False)
         if self._waiting() or (self._told and self._told.script.left_out):  # which may have been taken since
             self._tell_record()
 
@@ -412,10 +412,10 @@ class Whereabouts:
         for whereabouts in {self, self.of_job}:
             whereabouts._listen()
 
-    def _listen(self) -> None:
+    def _listen(self, is_waiting: bool = True) -> None:
         self._next_listening = time.perf_counter() + LISTEN_EVERY
         with self._lock:
-            for rank, news in iter(self._mailbox.receive, None):
+            for rank, news in self._mailbox.arrived(is_waiting):
                 if isinstance(news, Busy):
                     self._note_busy(news)
                 else:

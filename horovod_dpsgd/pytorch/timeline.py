@@ -40,10 +40,10 @@ class Timeline:
     """The time that one rank has spent on each activity. Outside all sections it is computing."""
 
     def __init__(self, device: str) -> None:
-        self.activity: Activity = "computing"
+        self.activity: Activity | None = "computing"
         self._stream = torch.cuda.current_stream() if device == "cuda" else None
         self._seconds = dict.fromkeys(ACTIVITIES, 0.0)
-        self._marks: deque[tuple[Moment, Activity]] = deque()  # when each began
+        self._marks: deque[tuple[Moment, Activity | None]] = deque()  # when each began
 
     @contextmanager
     def recording(self) -> Iterator[None]:
@@ -60,7 +60,7 @@ class Timeline:
         self._marks.clear()
         self.switch(self.activity)
 
-    def switch(self, activity: Activity) -> None:
+    def switch(self, activity: Activity | None) -> None:
         self._marks.append((Moment(self._stream), activity))
         self.activity = activity
 
@@ -70,7 +70,8 @@ class Timeline:
         while len(marks) > 1 and marks[1][0].has_passed():
             start, activity = marks.popleft()
             end, _ = marks[0]
-            self._seconds[activity] += end.seconds_since(start)
+            if activity:
+                self._seconds[activity] += end.seconds_since(start)
         return dict(self._seconds)
 
 
@@ -80,8 +81,8 @@ def current() -> Timeline | None:
 
 
 @contextmanager
-def section(activity: Activity) -> Iterator[None]:
-    """Count the block's time as this activity, if a timeline is recording. Of nested sections the outermost counts."""
+def section(activity: Activity | None) -> Iterator[None]:
+    """Count the block's time as this activity, or with None not at all. Of nested sections the outermost counts."""
     timeline = current()
     if timeline is None or timeline.activity != "computing":
         yield

@@ -1,8 +1,8 @@
 """Take one training step: begin the communication, compute the gradient, finish the communication, and update."""
 
 import time
-from collections.abc import Callable, Collection
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import cast
 
 from torch import Tensor
@@ -115,9 +115,15 @@ class TrainingStep:
         with autocast(self._recipe):
             return self._state.task.loss(self._coordinator.network, batch)
 
+    @contextmanager
+    def _measuring_link(self) -> Iterator[None]:
+        """The block is no part of a step, of the split of the run's time, or of the estimate of the time left."""
+        with self._state.measured.paused(), self._state.log.aside("measuring the link"), timeline.section(None):
+            yield
+
     def _fit_to_link_by_rehearsal(self, micro_batches: list[Batch]) -> None:
         state = self._state
-        with state.measured.paused(), timeline.section("evaluating"):
+        with self._measuring_link():
             seconds = rehearsal.step_seconds(state, self._backward, micro_batches)
             self._coordinator.fit_to_link(seconds, is_warmed_up=True)
 
@@ -126,7 +132,7 @@ class TrainingStep:
         state = self._state
         loss, seconds = rehearsal.timed(state, self._backward, micro_batches)
         needs_warm_up = self._recipe.device == "cuda" or self._recipe.compile
-        with state.measured.paused(), timeline.section("evaluating"):
+        with self._measuring_link():
             self._coordinator.fit_to_link(seconds, is_warmed_up=not needs_warm_up)
         self._coordinator.begin_step()
         return loss
@@ -135,7 +141,7 @@ class TrainingStep:
         """Like `_backward`, in a step whose time shows whether the run still needs its compression."""
         state = self._state
         loss, seconds = rehearsal.timed(state, self._backward, micro_batches)
-        with state.measured.paused(), timeline.section("evaluating"):
+        with self._measuring_link():
             has_advised = link_choice.review(state, cast(DPSGD, self._coordinator.algorithm), seconds)
         if has_advised:
             self._reviewed_steps = ()

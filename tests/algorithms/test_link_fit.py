@@ -98,6 +98,15 @@ def hints(monkeypatch, caplog, waits, ratio, round_trip=0):
     return caplog.messages
 
 
+def test_exchanges_are_timed_again_soon_after_a_first_burst_and_then_rarely():
+    hint = link_fit.SlowLinkHint(mock.Mock(rank=1, training=lambda: range(2)))
+    begun = []
+    exchange = mock.Mock(topology=Matching(2), time_next=lambda _: begun.append(exchange.step) or [])
+    for exchange.step in range(250):
+        hint.end_step(exchange, None, overlaps=True)
+    assert begun == [0, 15, 100, 200]
+
+
 @pytest.mark.parametrize(
     ("ratio", "wait", "expected"),
     [(16, 2.5, ": compression=64 would"), (None, 9, ": compression=16 would"), (64, 9, "not even compression=256")],

@@ -52,6 +52,28 @@ def test_an_announcement_is_written_once_and_heard_by_all_others():
     assert first.receive() is None
 
 
+def test_a_step_never_reads_the_store_and_a_wait_reads_a_distant_one_rarely(monkeypatch):
+    clock = SimpleNamespace(now=1.0, perf_counter=lambda: clock.now)
+    monkeypatch.setattr(torch_distributed, "time", clock)
+    store = torch.distributed.HashStore()
+    sender, mailbox = (torch_distributed.StoreMailbox(store, rank, 2) for rank in range(2))
+    poll = mailbox._poll
+
+    def distant_poll():
+        clock.now += 0.25
+        poll()
+
+    mailbox._poll = distant_poll
+    sender.send("first", 1)
+    assert mailbox.arrived(is_waiting=False) == [] and clock.now == 1
+    mailbox.fetch()
+    sender.send("second", 1)
+    clock.now += 0.5
+    assert mailbox.arrived(is_waiting=True) == [(0, "first")]
+    clock.now += 0.5
+    assert mailbox.arrived(is_waiting=True) == [(0, "second")]
+
+
 def test_a_learner_can_finish_its_step_after_the_host_of_the_store_has_ended():
     server = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True)
     mailbox = torch_distributed.StoreMailbox(torch.distributed.TCPStore("127.0.0.1", server.port), 1, 2)

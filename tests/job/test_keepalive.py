@@ -50,7 +50,7 @@ def clock(monkeypatch):
 
 
 def rank_zero(hosts, stall_timeout):
-    place = whereabouts.Whereabouts(mock.Mock(receive=lambda: None), 0, hosts)
+    place = whereabouts.Whereabouts(mock.Mock(arrived=lambda _: []), 0, hosts)
     return Learners(0, (0, 1), hosts, mock.Mock(), place, stall_timeout)
 
 

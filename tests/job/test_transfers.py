@@ -31,7 +31,7 @@ def test_the_timeout_counts_from_the_end_of_a_transfer(monkeypatch, port, packet
     monkeypatch.setattr(waiting, "time", clock)
     monkeypatch.setattr(whereabouts, "time", clock)
     monkeypatch.setattr(tcp, "delivered", delivered)
-    mailbox = mock.Mock(port=STORE, receive=lambda: None)
+    mailbox = mock.Mock(port=STORE, arrived=lambda _: [])
     with pytest.raises(waiting.StallError):
         whereabouts.Whereabouts(mailbox, 0, hosts).wait_for(lambda: False, lambda: "nothing new", 300)
     assert least <= clock.now <= most

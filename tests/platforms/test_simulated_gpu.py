@@ -96,7 +96,7 @@ def test_under_mpirun_a_learners_ranks_use_nccl_and_learners_put(mpirun):
     done = mpirun(4, GPU_PROGRAMS / "host_costs.py", "--nodes", "0011")
     cost = json.loads(done.stdout)
     assert cost["route"] == "one-sided MPI" and cost["nccl_kernels"] > 4, cost
-    assert cost["waits"] + cost["polls"] <= 4, cost
+    assert cost["waits"] <= 2 and cost["polls"] == 0, cost
     assert cost["to_host"] == pytest.approx(1, abs=0.01) and cost["sent"] == pytest.approx(1, abs=0.01), cost
 
 
@@ -107,7 +107,7 @@ def test_of_a_host_as_one_learner_only_the_compressed_messages_reach_host_memory
     assert cost["to_host"] < 1 / 8, cost  # with the rescaler's statistics, which are large beside such small tensors
     assert cost["nccl_kernels"] <= 10 and cost["launches"] < 950, cost
     # The rescaler reads its statistics in one of the four steps
-    assert cost["waits"] + cost["polls"] <= 4.25, cost
+    assert cost["waits"] <= 2.25 and cost["polls"] == 0, cost
 
 
 def test_the_training_loop_all_reduces_during_the_backward_pass_with_the_result_of_cpus(mpirun, tmp_path):

@@ -18,7 +18,7 @@ def clock(monkeypatch):
 
 @pytest.fixture
 def mailbox():
-    return Mock(Mailbox, **{"receive.return_value": None})
+    return Mock(Mailbox, **{"arrived.return_value": []})
 
 
 def joining_with(mailbox, steps):
@@ -30,14 +30,14 @@ def test_steps_read_the_mailbox_only_now_and_then(clock, mailbox):
     for _ in range(20):
         joining.answer_peers(is_waiting=False)
         clock.now += uneven_inputs.READ_EVERY / 4
-    assert mailbox.receive.call_count == 5
+    assert mailbox.arrived.call_count == 5 and not mailbox.receive.called
 
 
 def test_a_waiting_learner_notices_a_join_at_once_and_then_announces_every_step(clock, mailbox):
     steps = [4]
     joining = joining_with(mailbox, steps)
     joining.answer_peers(is_waiting=False)
-    mailbox.receive.side_effect = [(1, (True, [3])), None]
+    mailbox.arrived.side_effect = [[(1, (True, [3]))]]
     joining.answer_peers(is_waiting=True)
     steps[0] += 1
     joining.answer_peers(is_waiting=False)

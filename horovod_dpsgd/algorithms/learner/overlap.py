@@ -88,9 +88,10 @@ class OverlappedMean:
         kinds = torch.tensor(self._kinds, dtype=torch.int32, device="cpu")
         self._wait(self._group.on_host.all_reduce(kinds))
         means = []
-        for bucket, (flat, done) in zip(self._buckets, self._started, strict=True):
-            self._wait(done)
-            means += bucket.views(flat.div_(self._group.size))
+        with self._group.in_sequence(self._wait) as finish:
+            for bucket, (flat, done) in zip(self._buckets, self._started, strict=True):
+                finish(done)
+                means += bucket.views(flat.div_(self._group.size))
         self._started = []
 
         finished = []

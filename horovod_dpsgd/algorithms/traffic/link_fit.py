@@ -27,6 +27,7 @@ LATENCY_SHARE = 1 / 4  # a message that adds less than this to the latency is no
 
 TIMED = 10  # exchanges in a row
 TIMED_EVERY = 100  # exchanges
+TIMED_AGAIN = 15  # the first exchange of one more turn, since a link may let a first burst pass at once
 LONG_WAIT = 0.2  # of the time
 MIN_WAIT_SECONDS = 0.05  # in an exchange. A shorter wait may be the scheduler's
 MIN_BYTES = 2**17  # of a rank's weights. Less is delayed by the latency alone
@@ -75,7 +76,7 @@ class SlowLinkHint:
         self._learners = learners
         self._shares_link = shares_link
         self._mailbox = learners.mailbox("slow link", {"turn": int})
-        self._turn = -1  # the last stretch of TIMED_EVERY exchanges in which some were timed
+        self._turn = -1  # the exchange from which on some were last timed
         self._times: list[ExchangeTimes] = []
         self._last_reports: dict[int, int] = {}  # their turns, by learner
         self._hint = ""  # until all learners have reported
@@ -95,7 +96,8 @@ class SlowLinkHint:
             ratio: Its `Settings.compression_ratio`.
             overlaps: Whether its messages travel during the computation.
         """
-        turn = exchange.step // exchange.topology.local_steps // TIMED_EVERY
+        exchanges = exchange.step // exchange.topology.local_steps
+        turn = TIMED_AGAIN if TIMED_AGAIN <= exchanges < TIMED_EVERY else exchanges - exchanges % TIMED_EVERY
         if turn != self._turn:
             self._turn = turn
             self._hint = ""

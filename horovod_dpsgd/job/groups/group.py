@@ -40,8 +40,20 @@ class Mailbox(ABC):
     def receive(self) -> tuple[int, Any] | None:
         """Return the next message and the rank of its sender, as (rank, thing); None if there is none now."""
 
+    def arrived(self, is_waiting: bool) -> list[tuple[int, Any]]:
+        """Return the messages that are here. Unlike `receive` it does not wait for the network, and so needs `fetch`.
+
+        Args:
+            is_waiting: Whether the caller waits for something else. It then spends a part of that time on fetching.
+        """
+        return list(iter(self.receive, None))
+
+    def fetch(self) -> None:
+        """Bring messages here, if they do not come by themselves. Any thread may call it, without the reader's lock."""
+        return None
+
     def refresh(self) -> None:
-        """Let the next `receive` find all messages that were sent before now, even if that takes a round trip."""
+        """Let the next read find all messages that were sent before now, even if that takes a round trip."""
         return None
 
     def close(self) -> None:

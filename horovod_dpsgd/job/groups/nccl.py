@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,6 +17,8 @@ from horovod_dpsgd.pytorch import process_groups
 
 if TYPE_CHECKING:
     from horovod_dpsgd.job.learners import Learners
+
+AHEAD_SECONDS = 5.0  # by which the host may be ahead of its GPU, before it waits and so notices a stall
 
 _open: list[NcclGroup] = []
 
@@ -34,6 +37,7 @@ class NcclGroup(TorchGroup):
         self._parent = parent
         self._started: Counter[int] = Counter()  # operations, by each learner that takes part in them
         self._last: distributed.Work | None = None
+        self._milestone: tuple[float, Done] | None = None  # when the host passed it, and whether the GPU has
         _open.append(self)
 
     @property
@@ -68,14 +72,20 @@ class NcclGroup(TorchGroup):
 
     def wait_on_stream(self) -> None:
         """Let the current stream wait for the last operation. The host does not wait."""
-        cast("distributed.Work", self._last).wait()
+        if self._last:
+            self._last.wait()
 
     @contextmanager
     def in_sequence(self, wait: Callable[[Done], None]) -> Iterator[Callable[[Done], None]]:
-        """Only the current stream waits for each operation. The host waits for the last, so that it notices a stall."""
+        """Only the current stream waits for each operation. The host goes on, so that the GPU has work queued."""
         yield lambda _done: self.wait_on_stream()
-        wait(self._is_idle)
         self._last = None  # it would keep its tensor alive
+        if self._milestone:
+            passed_at, has_gpu_passed = self._milestone
+            if time.monotonic() < passed_at + AHEAD_SECONDS:
+                return
+            wait(has_gpu_passed)
+        self._milestone = time.monotonic(), torch.cuda.current_stream(self.device).record_event().query
 
     def is_paired(self, learners: Learners, what: str) -> bool:
         """Return whether each operation that a learner has started has been started by its partners, too. Collective.

@@ -12,6 +12,7 @@ import logging
 import os
 import pickle
 import socket
+import threading
 import time
 import uuid
 from collections import deque
@@ -35,6 +36,7 @@ log = logging.getLogger(__name__)
 
 RENDEZVOUS_TIMEOUT = 1800.0  # the time for all learners to arrive; PyTorch's own limit is the same
 POLL_INTERVAL = 0.01  # seconds between polls of the store, which all learners share
+PAUSE_PER_POLL = 4  # times its duration. A poll of a distant store may outlast the wait in which it is made
 ENDING_SECONDS = 5.0  # in which a launcher ends all learners when one has failed
 MAX_ANNOUNCEMENTS = 4  # that the store keeps of each learner
 ANNOUNCED = 2**32  # what an announcement adds to the count of messages, so that one read shows both kinds
@@ -50,6 +52,8 @@ class StoreMailbox(Mailbox):
         self._rank = rank
         self._received = self._count = 0
         self._next_poll = 0.0
+        self._next_aside = 0.0  # the same for a learner that waits for something else
+        self._polling = threading.Lock()
         self._announced: deque[tuple[int, Any]] = deque(maxlen=MAX_ANNOUNCEMENTS)  # with their numbers
         self._last_of = dict.fromkeys(range(size), 0)  # the number of the last announcement received, by sender
         self._news: deque[tuple[int, Any]] = deque()
@@ -65,12 +69,24 @@ class StoreMailbox(Mailbox):
 
     def receive(self) -> tuple[int, Any] | None:
         if not self._news and time.perf_counter() >= self._next_poll:
-            self._use_store(self._poll)
+            self.fetch()
             self._next_poll = 0.0 if self._news else time.perf_counter() + POLL_INTERVAL
         return self._news.popleft() if self._news else None
 
+    def arrived(self, is_waiting: bool) -> list[tuple[int, Any]]:
+        if is_waiting and time.perf_counter() >= self._next_aside:
+            self.fetch()
+        return [self._news.popleft() for _ in range(len(self._news))]
+
+    def fetch(self) -> None:
+        with self._polling:
+            start = time.perf_counter()
+            self._use_store(self._poll)
+            end = time.perf_counter()
+            self._next_aside = end + max(POLL_INTERVAL, PAUSE_PER_POLL * (end - start))
+
     def refresh(self) -> None:
-        self._next_poll = 0.0
+        self._next_poll = self._next_aside = 0.0
 
     def _use_store(self, work: Callable[[], None]) -> None:
         """Rank 0 may host the store, and end after its last step while others still have to finish theirs."""
@@ -86,7 +102,7 @@ class StoreMailbox(Mailbox):
 
     def _poll(self) -> None:
         before = self._count
-        self._count = self._store.add("count", 0)  # every step pays for this round trip
+        self._count = self._store.add("count", 0)
         if before // ANNOUNCED != self._count // ANNOUNCED:
             self._read_announcements()
         while before != self._count and self._store.check([key := f"{self._rank}/{self._received + 1}"]):

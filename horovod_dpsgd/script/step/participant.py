@@ -92,6 +92,7 @@ class Participant:
         is_in_training = any(other.state_sync.weights_may_differ for other in self.of_model())
         self.state_sync: StateSync = StateSync(algorithm, is_in_training, choice, self.frozen_base.changed.keys())
         self.uneven_inputs = UnevenInputs(algorithm.learners, partial(_steps_begun, algorithm.model, job))
+        self.skips.reports.fetches.append(self.uneven_inputs.fetch)
         self.callers = StateDictCallers(algorithm.learners.fixed_group)
 
         is_first = not self.of_model()  # of the model's optimizers

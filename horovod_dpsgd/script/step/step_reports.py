@@ -65,12 +65,14 @@ class StepReports:
 
     Attributes:
         steps: The steps begun since the optimizer was wrapped. Loading a checkpoint does not change this number.
+        fetches: What the thread calls to bring messages here, so that no step has to wait for the network.
     """
 
     def __init__(self, learners: Learners, position: Callable[[], Position]) -> None:
         self._learners = learners
         self._position = position
         self._mailbox = learners.group.mailbox()
+        self.fetches = [self._mailbox.fetch]
         self._others = set(range(learners.group.size)) - {learners.group.rank}
         self.steps = 0
         self._taken_at: dict[int, Position] = {}
@@ -134,12 +136,12 @@ class StepReports:
             self.answer_peers()
             return {k: self._reports[k].answer(question) if k in self._reports else None for k in self._others}
 
-    def answer_peers(self) -> None:
+    def answer_peers(self, is_waiting: bool = True) -> None:
         """Read all messages, and send a report if it answers a question that the last one has left open."""
         with self.lock:
             if self._stopped.is_set() or self._learners.group.has_ended:
                 return
-            for rank, (report, question) in iter(self._mailbox.receive, None):
+            for rank, (report, question) in self._mailbox.arrived(is_waiting):
                 self._reports[rank] = report
                 if question:
                     self._unanswered[rank] = question
@@ -160,14 +162,18 @@ class StepReports:
 
     def _serve(self) -> None:
         while not self._stopped.wait(READ_EVERY):
-            self.answer_peers()
-            if not self._learners.group.has_ended:
-                self._learners.whereabouts.answer_peers()
+            if self._learners.group.has_ended:
+                continue
+            for fetch in self.fetches:
+                fetch()
+            self.answer_peers(is_waiting=False)
+            self._learners.whereabouts.answer_peers()
 
     def stop(self) -> None:
         """Send a last report, which answers later questions, and end the thread."""
         with self.lock:
             if self._others and not self._learners.group.has_ended:
+                self._mailbox.refresh()
                 self.answer_peers()
                 self._announce()
             self._stopped.set()

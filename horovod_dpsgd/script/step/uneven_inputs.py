@@ -5,14 +5,14 @@ all have taken as many steps as the learner with the most batches, with each opt
 """
 
 import time
-from collections.abc import Callable, Iterator
-from typing import NoReturn
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NoReturn
 
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.waiting import PeerLost
 
-# Seconds between two reads of the mailbox by a learner that does not wait. Under torchrun a read is a round trip to the
-# store, which serves all ranks. A learner that depends on one that has joined waits for it, and reads meanwhile
+# Seconds between two reads of the mailbox by a learner that does not wait. A learner that depends on one that has
+# joined waits for it, and reads meanwhile
 READ_EVERY = 0.5
 
 
@@ -21,12 +21,16 @@ class UnevenInputs:
 
     Args:
         begun: Returns how many steps this learner has begun, with each optimizer.
+
+    Attributes:
+        fetch: Another thread calls it now and then, since a step reads only what has arrived.
     """
 
     def __init__(self, learners: Learners, begun: Callable[[], list[int]]) -> None:
         self.learners = learners
         self._begun = begun
         self._mailbox = learners.group.mailbox()
+        self.fetch = self._mailbox.fetch
         self._next_read = 0.0
         self._has_joined = False
         self._joined: dict[int, list[int]] = {}  # the learners that have joined, and the steps that each knows of
@@ -36,7 +40,7 @@ class UnevenInputs:
     def answer_peers(self, is_waiting: bool = True) -> None:
         """Announce new steps to learners that have joined. Call it in each step, and while waiting for others."""
         if is_waiting or time.perf_counter() >= self._next_read:
-            self._read()
+            self._read(self._mailbox.arrived(is_waiting))
         if self._joined and not self._has_joined:
             steps = self._begun()
             for rank, known in self._joined.items():
@@ -59,7 +63,7 @@ class UnevenInputs:
             return [max(steps) for steps in zip(own, *self._announced.values(), strict=True)]
 
         def is_ready() -> bool:
-            self._read()
+            self._read(iter(self._mailbox.receive, None))
             if most() != own or self._joined.keys() == others:
                 return True
             if self._mailbox.is_lost:
@@ -85,10 +89,10 @@ class UnevenInputs:
     def close(self) -> None:
         self._mailbox.close()
 
-    def _read(self) -> None:
+    def _read(self, new: Iterable[tuple[int, Any]]) -> None:
         """Read all messages. A learner's second request belongs to its next epoch, and is kept until then."""
         self._next_read = time.perf_counter() + READ_EVERY
-        messages = [*self._early, *iter(self._mailbox.receive, None)]
+        messages = [*self._early, *new]
         self._early = []
         for message in messages:
             if isinstance(message[1], str):
