@@ -45,3 +45,15 @@ def test_a_wait_inside_an_evaluation_belongs_to_that(monkeypatch):
     with measured.recording(), timeline.section("evaluating"), timeline.section("waiting_for_partners"):
         clock.now += 3
     assert {name: seconds for name, seconds in measured.seconds().items() if seconds} == {"evaluating": 3}
+
+
+def test_a_section_without_an_activity_counts_nowhere(monkeypatch):
+    clock = SimpleNamespace(now=0, perf_counter=lambda: clock.now)
+    monkeypatch.setattr(timeline, "time", clock)
+    measured = timeline.Timeline("cpu")
+    with measured.recording():
+        measured.restart()
+        clock.now += 2
+        with timeline.section(None), timeline.section("waiting_for_partners"):
+            clock.now += 3
+    assert {name: seconds for name, seconds in measured.seconds().items() if seconds} == {"computing": 2}
