@@ -15,7 +15,7 @@ from horovod_dpsgd.job.groups.find import TORCHRUN, find
 from horovod_dpsgd.job.keepalive import KeepAlive
 from horovod_dpsgd.job.learners import Learners, describe
 from horovod_dpsgd.job.shutdown import abort
-from horovod_dpsgd.system import processes, tcp
+from horovod_dpsgd.system import children, processes, tcp
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +60,7 @@ def _connect() -> Learners:
     is_launched = processes.is_launched() or TORCHRUN in os.environ
     if is_launched:
         processes.end_with_parent()  # or a learner that computes, or is stopped, would outlive its launcher
+    children.prepare_fork_server()
     learners = describe(find())
     shutdown.install_handlers(learners.group)
     processes.at_orderly_exit(functools.partial(_end, learners.without_timeout()))

@@ -21,12 +21,17 @@ class _CalledWhenUnpickled:
         return self._function, ()
 
 
-@contextmanager
-def running_first(function: Callable[[], None]) -> Iterator[None]:
-    """Processes that start inside the block call `function` first. A fork server that starts there ignores SIGTERM."""
+def prepare_fork_server() -> None:
+    """Let a fork server that starts from now on preload `spared_server`."""
     preloaded = vars(vars(forkserver)["_forkserver"])["_preload_modules"]
     if spared_server.__name__ not in preloaded:
         forkserver.set_forkserver_preload([spared_server.__name__, *preloaded])
+
+
+@contextmanager
+def running_first(function: Callable[[], None]) -> Iterator[None]:
+    """Processes that start inside the block call `function` first."""
+    prepare_fork_server()  # again, as the script may have replaced the list
     configuration = vars(multiprocessing.current_process())["_config"]
     key = object.__repr__(function)
     configuration[key] = _CalledWhenUnpickled(function)

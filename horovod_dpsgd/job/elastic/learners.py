@@ -23,7 +23,7 @@ from horovod_dpsgd.job.elastic.ranks import Ranks
 from horovod_dpsgd.job.groups import Mailbox, torch_distributed
 from horovod_dpsgd.job.groups.alone import Alone
 from horovod_dpsgd.job.learners import Learners, describe
-from horovod_dpsgd.system import processes
+from horovod_dpsgd.system import children, processes
 
 log = logging.getLogger(__name__)
 
@@ -217,6 +217,7 @@ def _join() -> Membership:
 def connect() -> ElasticLearners:
     """Find the job that the environment names, and take a place in it. Returns the same object every time."""
     _check_process()
+    children.prepare_fork_server()
     size = ranks_per_learner()
     alone = Alone()
     if size > 1:

@@ -80,7 +80,9 @@ def clipping():
             for p in parameters:
                 p.grad = torch.full_like(p, 10)
             clip_grad_norm_(iter(parameters), max_norm=1)
-            torch.testing.assert_close(torch.cat([p.grad.flatten() for p in parameters]).norm().item(), float(expected))
+            torch.testing.assert_close(
+                torch.cat([p.grad.flatten() for p in parameters]).norm(), torch.tensor(float(expected))
+            )
         optimizer.close()
         model(batch(0)).sum().mul(100).backward()
         clip_grad_norm_(model.parameters(), 1)
