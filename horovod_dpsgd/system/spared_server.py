@@ -24,8 +24,8 @@ def _follow_parent() -> None:
             signal.signal(number, handler)
 
     # A timer, since the kernel's notice of a parent's death also comes when only the starting thread has ended
-    handlers = {signal.SIGTERM: signal.SIG_IGN, signal.SIGALRM: end_if_orphaned}
-    usual = {number: signal.signal(number, handler) for number, handler in handlers.items()}
+    usual = {signal.SIGALRM: signal.signal(signal.SIGALRM, end_if_orphaned)}
+    usual[signal.SIGTERM] = signal.signal(signal.SIGTERM, signal.SIG_IGN)
     signal.setitimer(signal.ITIMER_REAL, CHECK_SECONDS, CHECK_SECONDS)
     os.register_at_fork(after_in_child=restore_handlers)
 
