@@ -34,8 +34,9 @@ def train(numel, options, folder):
             optimizer.zero_grad()
             (job.rank * model[0].sum()).backward()
             optimizer.step()
+    rounding = 0.05 if options.get("topology") == "auto" else 1e-5  # its mean is compressed too
     with optimizer.averaged():
-        torch.testing.assert_close(model[0], torch.full((numel,), -4 * (job.size - 1) / 2))
+        torch.testing.assert_close(model[0], torch.full((numel,), -4 * (job.size - 1) / 2), rtol=rounding, atol=0)
     optimizer.close()
 
 

@@ -340,11 +340,12 @@ def resumed():
     state = optimizer.state_dict()
     assert state["decentralized"]["saved_by"].endswith(f"topology matching of {K} ranks each, seed 0")  # as released
     train(model, optimizer, range(3, 7))
+    own = flat(model)
     optimizer.close()
     optimizer = wrap(again := Network(), **mixing)
     optimizer.load_state_dict(state)
     train(again, optimizer, range(3, 7))
-    assert torch.equal(flat(again), flat(model))
+    assert torch.equal(flat(again), own)
     check(again, optimizer)
 
     optimizer = wrap(model := Network(), **mixing)
