@@ -106,7 +106,7 @@ def encode(path, sound, rate=RATE, codec="aac", muted=(), **options):
     frame.pts = 0
     with av.open(str(path), "w", options=options) as container:
         track = container.add_stream(codec, rate, layout="mono")
-        track.bit_rate = 64_000
+        track.cctx.bit_rate = 64_000
         packets = track.encode(frame) + track.encode()
         container.mux([packet for packet in packets if packet.pts // rate not in muted])
     return path

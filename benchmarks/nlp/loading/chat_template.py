@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from copy import deepcopy
 from datetime import datetime
 from functools import cached_property, lru_cache
-from itertools import accumulate
-from os.path import commonprefix
+from itertools import accumulate, compress, count
+from operator import ne
 from typing import Any
 
 from benchmarks.nlp.loading.messages import Message, exchange
@@ -212,14 +212,15 @@ def _length_of_shared_tokens(tokenizer: Any, prompt: str, opening: str) -> int:
     options = {"add_special_tokens": False, "return_offsets_mapping": True, "verbose": False}
     expected = tokenizer(before + prompt, **options)
     found = tokenizer(before + opening + word, **options)
-    count = _shared(expected["input_ids"], found["input_ids"])
-    end = found["offset_mapping"][count - 1][1] if count else 0
+    shared = _shared(expected["input_ids"], found["input_ids"])
+    end = found["offset_mapping"][shared - 1][1] if shared else 0
     return max(0, min(end - len(before), len(opening)))
 
 
 def _shared(one: Any, other: Any) -> int:
     """Return the length of the beginning that two texts or lists share."""
-    return len(commonprefix([one, other]))  # noqa: RUF071 (these are not paths)
+    differing = compress(count(), map(ne, one, other, strict=False))  # no loop in Python, since texts are long
+    return next(differing, min(len(one), len(other)))
 
 
 def _apply(tokenizer: Any, template: str, messages: list[Message], variables: dict[str, Any]) -> str:
