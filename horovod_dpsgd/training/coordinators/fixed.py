@@ -377,7 +377,8 @@ class CounterCoordinator(FixedCoordinator):
 
     def __init__(self, state: RunState, resume_from: Manifest | None, requests: Requests) -> None:
         super().__init__(state, resume_from, requests)
-        self._counter = SharedCounter(self.learners, state.step * self.learners.size)
+        self._first_step = state.step
+        self._counter = SharedCounter(self.learners, (state.step + 1) * self.learners.size)
         self._next: StepBatches | None = None  # a batch that this learner has taken for a later interval
 
     def close(self) -> None:
@@ -391,8 +392,10 @@ class CounterCoordinator(FixedCoordinator):
             yield self._interval(batches, pace)
 
     def _unclaimed_parts(self) -> Iterator[Part]:
-        while (part := Part(*divmod(self._counter.take(), self.learners.size))).step < self.state.total_steps:
+        part = Part(self._first_step, self.learners.rank)  # by rank, so that a job's start does not depend on timing
+        while part.step < self.state.total_steps:
             yield part
+            part = Part(*divmod(self._counter.take(), self.learners.size))
 
     def _interval(self, batches: Iterator[StepBatches], pace: Pace) -> Interval:
         state = self.state
