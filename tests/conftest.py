@@ -32,6 +32,11 @@ REPOSITORY = Path(__file__).resolve().parents[1]
 
 HUNG = 600.0  # seconds after which a job counts as hung; many, because the machine may be busy
 
+# Mirrors of the hub are often used with a timeout that stands for "never". huggingface_hub's HTTP client hands it to
+# epoll, which raises OverflowError beyond 24 days, but only if the connection is not made at once.
+if int(os.environ.get("HF_HUB_ETAG_TIMEOUT", "0")) > HUNG:
+    os.environ["HF_HUB_ETAG_TIMEOUT"] = str(int(HUNG))
+
 Job = Callable[..., subprocess.CompletedProcess[str]]
 
 
