@@ -18,14 +18,18 @@ using Clock = std::map<cudaStream_t, int>;
 struct CUevent_st {
   Clock clock;
   Handle operation;
+  long long_kernels = 0;  // that were launched before it was recorded
 };
 
 namespace {
 
 constexpr size_t DEVICE_MEMORY = 80ul << 30;
+constexpr int POLLS = 3;  // queries of an event, with no launch between them, that show a host which waits for it
 
 thread_local int current_device = 0;
 thread_local bool has_context = false;
+std::atomic<long> long_kernels;
+thread_local bool is_gpu_behind = false;  // this thread has launched a long kernel, and has not waited for it
 auto& mutex = *new std::recursive_mutex;  // of the allocations, the clocks, and what events have recorded
 auto& allocations = *new std::map<void*, size_t>;
 auto& pinned = *new std::set<const void*>;
@@ -78,6 +82,12 @@ std::atomic<long> simulated_waits;          // calls in which the host waits for
 std::atomic<long> simulated_bytes_to_host;
 bool simulated_has_values;  // set by kernels.py
 
+// Stands for a backward pass. To the calling thread it runs until that waits for it, or launches the next one
+void simulated_long_kernel() {
+  ++long_kernels;
+  is_gpu_behind = true;
+}
+
 void simulated_drain(cudaStream_t stream) { wait_for(last_operation(stream)); }
 void simulated_host_follows(cudaStream_t stream) { follow(host_clock, clock_of(stream)); }
 
@@ -90,6 +100,23 @@ int simulated_next_kernel(cudaStream_t stream) {
 int simulated_awaited_kernel(cudaStream_t stream, cudaStream_t other) {
   std::lock_guard lock(mutex);
   return stream_clocks[stream][other];
+}
+
+static void count_wait() {
+  ++simulated_waits;
+  is_gpu_behind = false;
+}
+
+// A host that keeps asking for an event waits for it, although no call blocks
+static bool is_behind_long_kernel(cudaEvent_t event) {
+  thread_local std::pair<cudaEvent_t, long> last_query;
+  thread_local int repeats;
+  if (!is_gpu_behind || event->long_kernels < long_kernels) return false;
+  std::pair<cudaEvent_t, long> query{event, simulated_launches};
+  repeats = query == last_query ? repeats + 1 : 1;
+  last_query = query;
+  if (repeats == POLLS) count_wait();
+  return is_gpu_behind;
 }
 
 // Kernels
@@ -236,14 +263,14 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
 }
 
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
-  ++simulated_waits;
+  count_wait();
   simulated_drain(stream);
   simulated_host_follows(stream);
   return cudaSuccess;
 }
 
 cudaError_t cudaDeviceSynchronize() {
-  ++simulated_waits;
+  count_wait();
   wait_for_all_streams();
   std::lock_guard lock(mutex);
   for (auto& [stream, clock] : stream_clocks) follow(host_clock, clock);
@@ -253,8 +280,11 @@ cudaError_t cudaDeviceSynchronize() {
 // Events
 
 cudaError_t cudaEventCreateWithFlags(cudaEvent_t* event, unsigned) { return answer(event, new CUevent_st); }
-cudaError_t cudaEventQuery(cudaEvent_t event) { return status_of(recorded(event), event->clock); }
 cudaError_t cudaEventElapsedTime(float* milliseconds, cudaEvent_t, cudaEvent_t) { return answer(milliseconds, 0); }
+
+cudaError_t cudaEventQuery(cudaEvent_t event) {
+  return is_behind_long_kernel(event) ? cudaErrorNotReady : status_of(recorded(event), event->clock);
+}
 
 cudaError_t cudaEventDestroy(cudaEvent_t event) {
   delete event;
@@ -264,6 +294,7 @@ cudaError_t cudaEventDestroy(cudaEvent_t event) {
 cudaError_t cudaEventRecord(cudaEvent_t event, cudaStream_t stream) {
   std::lock_guard lock(mutex);
   event->clock = stream_clocks[stream];
+  event->long_kernels = long_kernels;
   return answer(&event->operation, last_operation(stream));
 }
 
@@ -272,7 +303,7 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
-  ++simulated_waits;
+  count_wait();
   wait_for(recorded(event));
   follow(host_clock, event->clock);
   return cudaSuccess;
