@@ -114,4 +114,6 @@ def cut(sizes: list[int], block: int, uncut: list[bool]) -> list[list[tuple[int,
 
 def has_strides(p: Tensor, strides: tuple[int, ...]) -> bool:
     """Return whether a tensor has these strides. The strides of dimensions of size 1 do not matter."""
+    if p.stride() == strides:  # the usual case, at a tenth of the time
+        return True
     return all(own == other or size == 1 for size, own, other in zip(p.shape, p.stride(), strides, strict=True))

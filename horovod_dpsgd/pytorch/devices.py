@@ -15,6 +15,11 @@ def gpu_name(index: int) -> str:
     return str(torch.cuda.get_device_properties(index).uuid)
 
 
+def empty_mask(like: Tensor) -> Tensor:
+    """Return the `out` for a comparison: booleans on a GPU, and numbers on a CPU, which is slow with booleans."""
+    return torch.empty_like(like, dtype=None if like.is_cpu else torch.bool)
+
+
 class Readback:
     """An asynchronous copy to host memory. `result` does not block if the GPU has been synchronized since."""
 

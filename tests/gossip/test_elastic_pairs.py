@@ -368,8 +368,8 @@ def test_corrections_are_kept_as_shares_and_the_codec_reads_them_with_the_weight
     for number, first in enumerate([0, 1, 8, 2, 14, 5, 9]):  # shares overlap, and the fifth exceeds half of the weights
         share = slice(first * count // 16, (first + 2) * count // 16)
         rows = torch.randn(count // 8, direct.length)
-        codec.chunks.add([weights], share, rows, 0.5)
-        direct.add([wanted], share, rows, 0.5)
+        codec.chunks.add([weights], rows, share, alpha=0.5)
+        direct.add([wanted], rows, share, alpha=0.5)
         read = slice(1, count)
         torch.testing.assert_close(codec.chunks.read([weights], read), direct.read([wanted], read))
         assert (corrections._whole is None) == (number < 4) and not weights.any()

@@ -27,7 +27,9 @@ def _llama(**sizes: int) -> nn.Module:
 
 
 def _llama_1b() -> nn.Module:
-    return _llama(vocab_size=128256, hidden_size=2048, intermediate_size=8192, num_hidden_layers=16, num_key_value_heads=8)
+    return _llama(
+        vocab_size=128256, hidden_size=2048, intermediate_size=8192, num_hidden_layers=16, num_key_value_heads=8
+    )
 
 
 def _adapters_of_llama_7b() -> nn.Module:

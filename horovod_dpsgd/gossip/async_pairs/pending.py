@@ -62,7 +62,7 @@ class Corrections:
                 rows[start - chunks.start : stop - chunks.start] += values[start - kept.start : stop - kept.start]
         return rows
 
-    def add(self, _weights: list[Tensor], chunks: slice, rows: Tensor, alpha: float) -> None:
+    def add(self, _weights: list[Tensor], rows: Tensor, chunks: slice, *, alpha: float) -> None:
         self._shares.append((chunks, (rows * alpha).to(self._parameters.dtype)))
         if 2 * sum(rows.numel() for _, rows in self._shares) > self._parameters.numel:  # a straggler collects many
             self.whole()
@@ -84,7 +84,8 @@ class Corrections:
 
     def _add_shares_to(self, weights: list[Tensor]) -> None:
         while self._shares:
-            self._chunks.add(weights, *self._shares.pop(), 1.0)
+            chunks, rows = self._shares.pop()
+            self._chunks.add(weights, rows, chunks)
 
 
 class PendingWeights:

@@ -3,7 +3,10 @@
 import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from itertools import product
+from functools import lru_cache
+from itertools import compress, product
+from operator import not_
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -12,6 +15,25 @@ from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS, has_strides
 from horovod_dpsgd.parameters import FlatParameters, scratch_elements
 
 PADDING = 1e-30  # too small to matter, but not zero: chunks with dead weights are coded more coarsely
+
+
+class _Slice(NamedTuple):
+    """A part of a parameter, and where it lies among the chunks. All numbers but `parameter` count weights."""
+
+    start: int
+    parameter: int  # its index
+    offset: int  # in the parameter
+    size: int
+    gap: int = 0  # the padding that follows it
+
+
+class _Found(NamedTuple):
+    """Flat views of the weights in some chunks, with those of their places in rows and of the padding between them."""
+
+    pieces: list[Tensor]
+    places: list[Tensor]
+    gaps: list[Tensor]
+    copies: dict[int, Tensor]  # which the pieces view in place of parameters with other strides
 
 
 class Chunks:
@@ -36,16 +58,19 @@ class Chunks:
     ) -> None:
         self._parameters = parameters
         self.length = length
-        self._slices: list[tuple[int, int, int, int]] = []  # a place here; a parameter's index, first weight and count
+        self._slices: list[_Slice] = []
         self._end = 0
         for indices, parts in groups:
             for part, index in product(range(parts), indices):
                 numel = parameters.parameters[index].numel()
                 first, stop = (min(numel, math.ceil(numel / length) * k // parts * length) for k in (part, part + 1))
                 if first < stop:
-                    self._slices.append((self._end, index, first, stop - first))
+                    self._slices.append(_Slice(self._end, index, first, stop - first))
                     self._end += stop - first
-            self._end += -self._end % length
+            gap = -self._end % length
+            if gap:
+                self._slices[-1] = self._slices[-1]._replace(gap=gap)
+                self._end += gap
         # On a CPU the temporary tensors should fit into the cache. On a GPU each pass costs launches
         on_gpu = scratch_elements(model_bytes or parameters.nbytes, torch.float32)
         self.at_once = max(1, (BLOCK_ELEMENTS // 4 if device.type == "cpu" else on_gpu) // length)
@@ -55,43 +80,57 @@ class Chunks:
 
     def spans(self) -> Iterator[tuple[int, slice]]:
         """Yield the index of a parameter, and a run of chunks that hold some of its weights, for all such runs."""
-        for start, index, _, size in self._slices:
+        for start, index, _, size, _ in self._slices:
             yield index, slice(start // self.length, (start + size - 1) // self.length + 1)
 
     @torch.no_grad()
-    def read(self, weights: list[Tensor], chunks: slice) -> Tensor:
-        """Return a copy [chunks, length] in float32."""
-        count = chunks.stop - chunks.start
-        rows = torch.full((count, self.length), PADDING, dtype=torch.float32, device=weights[0].device)
-        pieces, places, _ = self._pieces(weights, chunks, rows)
-        torch._foreach_copy_(places, pieces)
+    def read(self, weights: list[Tensor], *runs: slice) -> Tensor:
+        """Return a copy [chunks, length] in float32 of these runs of chunks."""
+        count = sum(run.stop - run.start for run in runs)
+        rows = torch.empty(count, self.length, dtype=torch.float32, device=weights[0].device)
+        found = self._find(weights, runs, rows)
+        torch._foreach_copy_(found.places, found.pieces)
+        if found.gaps:
+            padding = _padding(self.length, rows.device)
+            torch._foreach_copy_(found.gaps, [padding[: gap.numel()] for gap in found.gaps])
         return rows
 
     @torch.no_grad()
-    def add(self, weights: list[Tensor], chunks: slice, rows: Tensor, alpha: float) -> None:
-        """Add alpha x rows to these chunks of the weights, in place."""
-        pieces, places, copies = self._pieces(weights, chunks, rows)
-        torch._foreach_add_(pieces, places, alpha=alpha)
-        for index, copy in copies.items():
+    def add(self, weights: list[Tensor], rows: Tensor, *runs: slice, alpha: float = 1) -> None:
+        """Add alpha x rows to these runs of chunks of the weights, in place."""
+        found = self._find(weights, runs, rows)
+        torch._foreach_add_(found.pieces, found.places, alpha=alpha)
+        for index, copy in found.copies.items():
             weights[index].copy_(copy)
 
-    def _pieces(self, weights: list[Tensor], chunks: slice, rows: Tensor) -> tuple[list, list, dict[int, Tensor]]:
-        """Return flat views of the weights in these chunks, their places in `rows`, and the copied weights."""
-        low = chunks.start * self.length
-        high = chunks.stop * self.length
+    def _find(self, weights: list[Tensor], runs: Sequence[slice], rows: Tensor) -> _Found:
         pieces = []
-        places = []
-        flat = rows.view(-1)
         copies = dict[int, Tensor]()
-        begin, end = (bisect_left(self._slices, (place,)) for place in (low + 1, high))
-        for start, index, offset, size in self._slices[begin - 1 : end]:
-            tensor = copies.get(index, weights[index])
-            strides = self._parameters.strides[index]
-            if not has_strides(tensor, strides):  # it has gaps, or the script has changed its memory format
-                tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
-            first = max(low, start)
-            last = min(high, start + size)
-            offset += int(tensor.storage_offset()) + first - start
-            pieces.append(tensor.as_strided((last - first,), (1,), offset))
-            places.append(flat[first - low : last - low])
-        return pieces, places, copies
+        sizes = []  # of the places and the gaps, in their order
+        is_place = []
+        for run in runs:
+            low = run.start * self.length
+            high = run.stop * self.length
+            begin = bisect_left(self._slices, (low + 1,)) - 1
+            end = bisect_left(self._slices, (high,))
+            for start, index, offset, size, gap in self._slices[begin:end]:
+                tensor = copies.get(index, weights[index])
+                strides = self._parameters.strides[index]
+                if not has_strides(tensor, strides):  # it has gaps, or the script has changed its memory format
+                    tensor = copies[index] = tensor.new_empty_strided(tensor.shape, strides).copy_(tensor)
+                first = max(low, start)
+                count = min(high, start + size) - first
+                offset += int(tensor.storage_offset()) + first - start
+                pieces.append(tensor.as_strided((count,), (1,), offset))
+                sizes.append(count)
+                is_place.append(True)
+                if gap and start + size < high:
+                    sizes.append(gap)
+                    is_place.append(False)
+        parts = rows.view(-1).split_with_sizes(sizes)
+        return _Found(pieces, list(compress(parts, is_place)), list(compress(parts, map(not_, is_place))), copies)
+
+
+@lru_cache
+def _padding(length: int, device: torch.device) -> Tensor:
+    return torch.full((length,), PADDING, dtype=torch.float32, device=device)

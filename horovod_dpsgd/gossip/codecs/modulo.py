@@ -241,7 +241,7 @@ class ModuloCodec(Codec):
                 zeros = sent.codes & received.codes & (0x11 * (sent.has_zeros & received.has_zeros))  # two codes a byte
                 difference.masked_fill_(unpacked(zeros).view(torch.bool), 0)
                 for run, of_run in zip(runs, difference.split(sizes), strict=True):
-                    self.chunks.add(weights, run, of_run, share)
+                    self.chunks.add(weights, of_run, run, alpha=share)
                     self._note_correction(upcoming, run, of_run, share)
                 # Neither partner keeps a widened grid, which is far too coarse if both have moved alike
                 is_guess = (sent.scales > measured) | received.is_widened

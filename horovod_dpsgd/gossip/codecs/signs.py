@@ -31,11 +31,13 @@ import torch
 from torch import Tensor
 from torch.linalg import vector_norm
 
-from horovod_dpsgd.gossip.codecs import classes, share_order
+from horovod_dpsgd.gossip.blocks import BLOCK_ELEMENTS
+from horovod_dpsgd.gossip.codecs import bits, classes, share_order
 from horovod_dpsgd.gossip.codecs.chunks import Chunks
 from horovod_dpsgd.gossip.codecs.codec import Codec, Messages, message_bytes
 from horovod_dpsgd.gossip.codecs.runaway import RunawayCheck
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
+from horovod_dpsgd.pytorch.devices import empty_mask
 from horovod_dpsgd.topology import Doubling, Exponential, Topology
 
 LENGTH = 256  # weights in a chunk
@@ -53,8 +55,9 @@ THRESHOLD = 2.5 * 2**-24
 MASKED = -5e3  # and below: attention masks, which start at -1e4. An anchor could neither hold nor follow them
 GAIN = 1.25  # of the correction with bounded updates, which makes up for its delay. SGD would oscillate
 MAX_AHEAD = 2  # updates that are predicted
-GATHER_BITS = 0x0102040810204080  # multiplies eight booleans, so that the highest byte has a bit for each
-TEMPORARIES = 5  # tensors of a batch's size
+LARGEST_CODE = 126  # of `_Past`: int8 has room for the rounding of its unit
+LEAST_UNIT = 1e-12  # the squares of smaller numbers may vanish from a norm
+TEMPORARIES = 2  # times a batch's size in float32, on a GPU
 STATE_KEYS = frozenset({"layout", "anchors", "have_anchors_moved", "past"})
 
 
@@ -76,11 +79,22 @@ def without_anchors(state: dict[str, Any]) -> dict[str, Any]:
 
 
 class _Batch(NamedTuple):
-    """Consecutive chunks of one class, with their rows in the message and a view of the pair's anchors."""
+    """Consecutive rows of a message, which share their kernel launches.
 
-    chunks: slice
+    Attributes:
+        rows: Their place in the message.
+        runs: Their chunks.
+        anchors: A view of the pair's anchors for each run.
+    """
+
     rows: slice
-    anchors: Tensor
+    runs: list[slice]
+    anchors: list[Tensor]
+
+    def by_run(self, *tensors: Tensor) -> Iterator[tuple[Tensor, ...]]:
+        """Yield each run's anchors, with its part of tensors that have the batch's rows."""
+        sizes = [run.stop - run.start for run in self.runs]
+        return zip(self.anchors, *(tensor.split_with_sizes(sizes) for tensor in tensors), strict=True)
 
 
 class _Message(NamedTuple):
@@ -126,6 +140,8 @@ class SignCodec(Codec):
         self._classes = classes.divide(tensors, LENGTH, budget, apart_up_to=SMALL)
         scratch_bytes = (model_bytes or parameters.nbytes) // TEMPORARIES
         self._chunks = Chunks(parameters, classes.parts_of(self._classes), LENGTH, self._device, scratch_bytes)
+        # These operators are so simple that on a CPU their calls would count in smaller batches
+        self._at_once = BLOCK_ELEMENTS // LENGTH if self._device.type == "cpu" else self._chunks.at_once
         self._count = sum(each.sent for each in self._classes)  # chunks in a message
         self.numel = math.ceil(self._count * CHUNK_BYTES / ALIGNMENT) * ALIGNMENT
         self.observed_updates = int(has_bounded_updates)
@@ -140,7 +156,8 @@ class SignCodec(Codec):
             self._anchors.append(torch.zeros(partners, each.chunks, LENGTH, dtype=dtype, device=self._device))
         self._have_anchors_moved = False
         self._past: _Past | None = None
-        self._bytes = _unpacked_bytes().to(self._device)
+        # A GPU's time goes into moving bytes, and y needs few digits. A CPU has a batch in its cache
+        self._offset_dtype = torch.float32 if self._device.type == "cpu" else torch.bfloat16
         self._gains = _gains(GAIN if has_bounded_updates else 1).to(self._device)
         self._runaway = RunawayCheck(interval=max(8, math.ceil(len(self._chunks) / self._count)))
 
@@ -151,49 +168,54 @@ class SignCodec(Codec):
             return
         first = 0
         for anchors in self._anchors:
-            for part in anchors.split(self._chunks.at_once, dim=1):
+            for part in anchors.split(self._at_once, dim=1):
                 part.copy_(self._read(weights, slice(first, first + part.shape[1])))
                 first += part.shape[1]
 
     def observe(self, exchange: int, updates_before: int, weights: list[Tensor]) -> None:
         self._past = None  # frees its memory first
         codes = torch.empty(self._count, LENGTH, dtype=torch.int8, device=self._device)
-        units = torch.empty(self._count, 1, dtype=torch.float32, device=self._device)
-        for chunks, rows, anchors in self._batches(exchange):
-            offsets = self._read(weights, chunks).sub_(anchors)
-            torch.div(offsets.abs().amax(1, keepdim=True), torch.iinfo(torch.int8).max, out=units[rows])
-            codes[rows] = offsets.div_(units[rows]).round_()
+        units = torch.empty(self._count, 1, dtype=self._offset_dtype, device=self._device)
+        for batch in self._batches(exchange):
+            # Masks stay in, which saves a pass. Their chunks get such large units that nothing is predicted
+            offsets = self._minus_anchors(self._chunks.read(weights, *batch.runs), batch)
+            unit = vector_norm(offsets, dim=1, keepdim=True, out=units[batch.rows])
+            unit.div_(LARGEST_CODE).clamp_(min=LEAST_UNIT)
+            codes[batch.rows] = offsets.div_(unit, rounding_mode="trunc")
+            del offsets  # before the next batch is read
         self._past = _Past(exchange, codes, units)
 
     def encode(self, exchange: int, weights: list[Tensor], out: Tensor) -> Tensor:
         message = self._parts(out)
-        lengths = torch.empty(self._count, dtype=torch.float32, device=self._device)
-        sums, tallies = torch.empty(2, self._count, dtype=torch.int64, device=self._device)
+        lengths, nonzero = torch.empty(2, self._count, dtype=self._offset_dtype, device=self._device)
+        sums = torch.empty(self._count, dtype=torch.int64, device=self._device)
         for batch in self._batches(exchange):
             rows = batch.rows
-            _summarize(*self._offsets(exchange, weights, batch), message.signs[rows], lengths[rows], tallies[rows])
-            torch.sum(batch.anchors.view(torch.int64), 1, out=sums[rows])
+            _summarize(*self._offsets(exchange, weights, batch), message.signs[rows], lengths[rows], nonzero[rows])
+            for anchors, of_run in batch.by_run(sums[rows]):
+                torch.sum(anchors.view(torch.int64), 1, out=of_run)
         checks = sums.remainder_(CHECK_MODULI[exchange // self._period % len(CHECK_MODULI)])
-        nonzero = tallies.view(torch.uint8).view(-1, 8).sum(1).clamp_(min=1)
-        sizes = lengths.div_(nonzero).clamp_(min=THRESHOLD).bfloat16()
+        sizes = lengths.div_(nonzero.clamp_(min=1)).clamp_(min=THRESHOLD).bfloat16()
         torch.bitwise_or(sizes.view(torch.int16).bitwise_and_(~CHECK_BITS), checks.short(), out=message.headers)
         message.zeros.copy_(LENGTH - nonzero)
         return out
 
     def _offsets(self, exchange: int, weights: list[Tensor], batch: _Batch) -> tuple[Tensor, Tensor]:
-        """Return y, and whether each weight is nonzero."""
-        offsets = self._read(weights, batch.chunks)
-        is_nonzero = _is_beyond(offsets, THRESHOLD)
-        offsets.sub_(batch.anchors)
+        """Return y, and 1 for each weight that is not zero."""
+        values = self._read(weights, *batch.runs)
+        is_nonzero = _is_nonzero(values, self._offset_dtype)
+        offsets = self._minus_anchors(values, batch)
+        del values
         if self._past and self._past.exchange == exchange:
-            units = self._past.units[batch.rows]
-            before = self._past.codes[batch.rows] * units
-            update = offsets - before
-            # A weight that both have just pruned must get equal signs. So must a frozen one, whose update here is only
-            # the rounding of `before`
-            update.mul_(_is_beyond(update, units).logical_and_(is_nonzero))
-            _predict_(offsets, before, update)
+            _predict_(offsets, is_nonzero, self._past.codes[batch.rows], self._past.units[batch.rows])
         return offsets, is_nonzero
+
+    def _minus_anchors(self, values: Tensor, batch: _Batch) -> Tensor:
+        """Return x - a, which may take the place of x."""
+        offsets = values if values.dtype == self._offset_dtype else torch.empty_like(values, dtype=self._offset_dtype)
+        for anchors, of_run, out in batch.by_run(values, offsets):
+            torch.sub(of_run, anchors, out=out)
+        return offsets
 
     def correct(self, exchange: int, weights: list[Tensor], own: Tensor, others: Messages) -> None:
         if not others:
@@ -201,58 +223,69 @@ class SignCodec(Codec):
         ((other, share),) = others
         sent = self._parts(own)
         received = self._parts(other)
-        sizes = sent.headers.view(torch.bfloat16).float().add_(received.headers.view(torch.bfloat16)).div_(2)
-        nonzero = LENGTH - torch.minimum(sent.zeros, received.zeros).int()
-        is_lost = ((sent.headers ^ received.headers) & CHECK_BITS).bool() | ~sizes.isfinite()
-        sizes.masked_fill_(is_lost, 0)
-        lengths = torch.empty(self._count, 2, dtype=torch.float32, device=self._device)  # for weights and anchors
-        for chunks, rows, anchors in self._batches(exchange):
-            mine = self._unpacked(sent.signs[rows])
-            theirs = self._unpacked(received.signs[rows])
-            towards_partner = (theirs - mine).float()
-            differing = vector_norm(towards_partner, 1, dim=1).int()
-            places = differing.mul_(LENGTH).floor_divide_(nonzero[rows]).clamp_(max=LENGTH)
-            torch.mul(self._gains.index_select(0, places), sizes[rows, None], out=lengths[rows])
-            self._chunks.add(weights, chunks, towards_partner.mul_(lengths[rows, :1]), 2 * share)
-            anchors.addcmul_(mine.add_(theirs).sub_(1), lengths[rows, 1:])
-            anchors.masked_fill_(is_lost[rows, None], 0)
+        lengths, is_kept = self._lengths(sent, received)
+        for batch in self._batches(exchange):
+            rows = batch.rows
+            pairs = bits.Pairs(sent.signs[rows], received.signs[rows])
+            self._chunks.add(weights, pairs.differences() * lengths[rows, :1], *batch.runs, alpha=2 * share)
+            for anchors, sides, length, keeps in batch.by_run(pairs.agreements(), lengths[rows, 1:], is_kept[rows]):
+                anchors.addcmul_(sides, length)
+                anchors.view(torch.int64).mul_(keeps)  # as integers, so that a NaN becomes zero too
         self._have_anchors_moved = True
-        self._runaway.note(lambda: (lengths[:, 0].amax(), self._read(weights, slice(chunks.start, chunks.start + 1))))
+        self._runaway.note(lambda: (lengths[:, 0].amax(), self._read(weights, _first_chunk(batch.runs[-1]))))
+
+    def _lengths(self, sent: _Message, received: _Message) -> tuple[Tensor, Tensor]:
+        """Return how far each chunk's weights and its anchor move, [chunks, 2], and 0 if that is lost, [chunks, 1]."""
+        sizes = sent.headers.view(torch.bfloat16).float().add_(received.headers.view(torch.bfloat16)).div_(2)
+        is_kept = (((sent.headers ^ received.headers) & CHECK_BITS) == 0) & (sizes < torch.inf)
+        nonzero = LENGTH - torch.minimum(sent.zeros, received.zeros).int()
+        differing = bits.count_differences(sent.signs, received.signs)
+        places = differing.mul_(LENGTH).floor_divide_(nonzero).clamp_(max=LENGTH)
+        lengths = self._gains.index_select(0, places).mul_(sizes.where(is_kept, 0)[:, None])
+        return lengths, is_kept.long()[:, None]
 
     def _batches(self, exchange: int) -> Iterator[_Batch]:
         """Yield the chunks of an exchange, in the order of its message."""
-        by_class = share_order.runs(self._classes, share_order.interleaved, self._period, exchange)
+        at_once = self._at_once
+        batch = _Batch(slice(0, min(at_once, self._count)), [], [])
         row = 0
+        for run, anchors in self._runs(exchange):
+            first = run.start
+            while first < run.stop:
+                count = min(run.stop - first, batch.rows.stop - row)
+                batch.runs.append(slice(first, first + count))
+                batch.anchors.append(anchors.narrow(0, first - run.start, count))
+                first += count
+                row += count
+                if row == batch.rows.stop:
+                    yield batch
+                    batch = _Batch(slice(row, min(row + at_once, self._count)), [], [])
+
+    def _runs(self, exchange: int) -> Iterator[tuple[slice, Tensor]]:
+        """Yield the runs of chunks that an exchange sends, each with a view of the pair's anchors."""
+        by_class = share_order.runs(self._classes, share_order.interleaved, self._period, exchange)
         start = 0  # of the class
         for runs, of_class in zip(by_class, self._anchors, strict=True):
-            anchors = of_class[exchange % len(of_class)]
+            partners, chunks, _ = of_class.shape
             for run in runs:
-                for first in range(run.start, run.stop, self._chunks.at_once):
-                    count = min(self._chunks.at_once, run.stop - first)
-                    chunks = slice(first, first + count)
-                    yield _Batch(chunks, slice(row, row + count), anchors.narrow(0, first - start, count))
-                    row += count
-            start += len(anchors)
+                yield run, of_class[exchange % partners, run.start - start : run.stop - start]
+            start += chunks
 
-    def _read(self, weights: list[Tensor], chunks: slice) -> Tensor:
+    def _read(self, weights: list[Tensor], *runs: slice) -> Tensor:
         """Return a copy of the chunks in which masks are zeros."""
-        return torch.threshold_(self._chunks.read(weights, chunks), MASKED, 0)
+        return torch.threshold_(self._chunks.read(weights, *runs), MASKED, 0)
 
     def _parts(self, message: Tensor) -> _Message:
         sizes = [self._count * LENGTH // 8, 2 * self._count, self._count]
         signs, headers, zeros = message[: sum(sizes)].split(sizes)
         return _Message(signs.view(self._count, -1), headers.view(torch.int16), zeros)
 
-    def _unpacked(self, signs: Tensor) -> Tensor:
-        """Return 0 or 1 for each weight, [chunks, LENGTH] in int8."""
-        return self._bytes.index_select(0, signs.flatten().int()).view(torch.int8).view(-1, LENGTH)
-
     def state_dict(self) -> dict[str, Any]:
         """The tensors are in lists, since a mean of several states averages those in dictionaries."""
         state = super().state_dict()
         state["anchors"] = [anchors.to("cpu", copy=True) for anchors in self._anchors]
         state["have_anchors_moved"] = self._have_anchors_moved
-        state["past"] = list(_copied(self._past, "cpu")) if self._past else []
+        state["past"] = list(_copied(self._past, "cpu", torch.float32)) if self._past else []
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -260,23 +293,29 @@ class SignCodec(Codec):
             for anchors, saved in zip(self._anchors, state["anchors"], strict=True):
                 anchors.copy_(saved)
             self._have_anchors_moved = state["have_anchors_moved"]
-            self._past = _copied(_Past(*state["past"]), self._device) if state["past"] else None
+            self._past = _copied(_Past(*state["past"]), self._device, self._offset_dtype) if state["past"] else None
 
 
-def _is_beyond(values: Tensor, limit: Tensor | float) -> Tensor:
-    """Return |values| > limit, without a temporary tensor of floats."""
-    return (values > limit).logical_or_(values < -limit)
+def _first_chunk(run: slice) -> slice:
+    return slice(run.start, run.start + 1)
 
 
-def _summarize(offsets: Tensor, is_nonzero: Tensor, signs: Tensor, lengths: Tensor, tallies: Tensor) -> None:
-    """Write each chunk's packed signs, the sum of its nonzero weights' |y|, and their count as eight terms."""
-    words = (offsets > THRESHOLD).view(torch.int64).mul_(GATHER_BITS)
-    signs.copy_(words.view(torch.uint8)[:, 7::8])
+def _is_nonzero(values: Tensor, dtype: torch.dtype) -> Tensor:
+    """Return 1 where |values| > THRESHOLD, and else 0. The gradient of `hardshrink` is that, in one pass."""
+    ones = values.new_ones(()).expand_as(values)
+    out = torch.empty_like(values, dtype=dtype)
+    torch.ops.aten.hardshrink_backward(ones, values, THRESHOLD, grad_input=out)
+    return out
+
+
+def _summarize(offsets: Tensor, is_nonzero: Tensor, signs: Tensor, lengths: Tensor, nonzero: Tensor) -> None:
+    """Write each chunk's packed signs, the sum of its nonzero weights' |y|, and their count."""
+    bits.pack(torch.gt(offsets, THRESHOLD, out=empty_mask(offsets)).bool(), signs)
     vector_norm(offsets.mul_(is_nonzero), 1, dim=1, out=lengths)
-    torch.sum(is_nonzero.view(torch.int64), 1, out=tallies)
+    torch.sum(is_nonzero, 1, out=nonzero)
 
 
-def _predict_(offsets: Tensor, before: Tensor, update: Tensor) -> None:
+def _predict_(offsets: Tensor, is_nonzero: Tensor, codes: Tensor, units: Tensor) -> None:
     """Add up to MAX_AHEAD times the last update to each chunk of x - a, in place.
 
     Momentum goes on pushing partners apart, while the message travels and afterwards. But where the loss is sharply
@@ -284,11 +323,16 @@ def _predict_(offsets: Tensor, before: Tensor, update: Tensor) -> None:
     far as its update continues the way that it has come from its anchor.
 
     Args:
-        before: x - a without that update. It is overwritten.
+        codes: As in `_Past`.
+        units: The same.
     """
-    along = before.mul_(update).sum(1).div_(vector_norm(update, dim=1).square_())
-    ahead = along.nan_to_num_(0).clamp_(0, 1)
-    offsets.addcmul_(update, ahead[:, None], value=MAX_AHEAD)
+    before = codes.to(offsets.dtype)
+    # Weights that are equal in both partners must get equal signs. So the update of a frozen one is rounded as its past
+    # was, to exactly zero, and that of one which has just been pruned is left out
+    update = offsets.div(units, rounding_mode="trunc").sub_(before).mul_(is_nonzero)
+    along = before.mul_(update).sum(1, keepdim=True).div_(vector_norm(update, dim=1, keepdim=True).square_())
+    ahead = along.clamp_(0, 1).mul_(units).nan_to_num_(0, 0)
+    offsets.addcmul_(update, ahead, value=MAX_AHEAD)
 
 
 def _gains(of_weights: float) -> Tensor:
@@ -306,11 +350,5 @@ def _gains(of_weights: float) -> Tensor:
     return torch.tensor(gains, dtype=torch.float32, device="cpu")
 
 
-def _unpacked_bytes() -> Tensor:
-    """Return a table with the eight bits of each byte, as the eight bytes of an int64."""
-    bits = [[byte >> place & 1 for place in range(8)] for byte in range(256)]
-    return torch.tensor(bits, dtype=torch.int8, device="cpu").view(torch.int64).flatten()
-
-
-def _copied(past: _Past, device: torch.device | str) -> _Past:
-    return _Past(past.exchange, past.codes.to(device, copy=True), past.units.to(device, copy=True))
+def _copied(past: _Past, device: torch.device | str, dtype: torch.dtype) -> _Past:
+    return _Past(past.exchange, past.codes.to(device, copy=True), past.units.to(device, dtype, copy=True))
