@@ -119,9 +119,10 @@ class FlatParameters:
 
 
 def copy_by_dtype(destinations: list[Tensor], sources: list[Tensor]) -> None:
-    """Like `_foreach_copy_`, whose CUDA kernel writes all tensors in the dtype of the first up to PyTorch 2.10."""
-    for dtype in {t.dtype for t in destinations}:
-        chosen = [t.dtype == dtype for t in destinations]
+    """Like `_foreach_copy_`, which launches a kernel for each tensor unless all destinations have one dtype."""
+    dtypes = [t.dtype for t in destinations]
+    for dtype in set(dtypes):
+        chosen = [each is dtype for each in dtypes]
         torch._foreach_copy_(list(compress(destinations, chosen)), list(compress(sources, chosen)))
 
 

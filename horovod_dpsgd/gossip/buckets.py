@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from itertools import zip_longest
+from typing import NamedTuple, Self
 
 import torch
 from torch import Tensor
@@ -24,37 +25,61 @@ def in_buckets(tensors: Sequence[Tensor], limit: int, dtype: torch.dtype, device
         copy_by_dtype(pieces, views)
 
 
-def all_gather_(
-    rows: Sequence[Sequence[Tensor]], limit: int, dtype: torch.dtype, group: Group, wait: Callable[[Done], None]
-) -> None:
-    """Overwrite the tensors of `rows[k]` with those of rank k, on all ranks of a group. Collective.
+class RowGathering:
+    """Overwrites the tensors of `rows[k]` with those of rank k, on all ranks of a group.
+
+    It keeps its views of the rows, since making them takes longer than launching the copies.
 
     Args:
         rows: One-dimensional tensors for each rank.
         limit: About how many elements of all rows together are gathered at a time.
         dtype: The type in which they are sent.
         group: The ranks.
-        wait: Waits for an all-gather.
     """
-    longest = max(_numel(row) for row in rows)
-    width = _aligned(min(longest, limit // len(rows)))
-    scratch = torch.empty(len(rows) * width, dtype=dtype, device=group.device)
-    buckets_by_rank = [_full_buckets(row, width) for row in rows]
-    with group.in_sequence(wait) as finish:
-        for buckets in zip_longest(*buckets_by_rank, fillvalue=list[Tensor]()):
-            used = _aligned(max(map(_numel, buckets)))
-            table = scratch[: len(rows) * used].view(len(rows), used)
-            destinations = []
-            sources = []
-            for rank, pieces in enumerate(buckets):
-                places = table[rank, : _numel(pieces)].split([len(piece) for piece in pieces])
-                if rank == group.rank:
-                    copy_by_dtype(list(places), pieces)
-                else:
-                    destinations += pieces
-                    sources += places
-            finish(group.all_gather(table))
-            copy_by_dtype(destinations, sources)
+
+    def __init__(self, rows: Sequence[Sequence[Tensor]], limit: int, dtype: torch.dtype, group: Group) -> None:
+        self._dtype = dtype
+        self._group = group
+        self._ranks = len(rows)
+        self._width = _aligned(min(max(map(_numel, rows)), limit // len(rows)))
+        buckets_by_rank = [_full_buckets(row, self._width) for row in rows]
+        self._rounds = [_Round.of(each, group.rank) for each in zip_longest(*buckets_by_rank, fillvalue=list[Tensor]())]
+
+    def run(self, wait: Callable[[Done], None]) -> None:
+        """Collective. `wait` waits for an all-gather."""
+        scratch = torch.empty(self._ranks * self._width, dtype=self._dtype, device=self._group.device)
+        with self._group.in_sequence(wait) as finish:
+            for each in self._rounds:
+                table = scratch[: sum(each.sizes)]
+                parts = table.split_with_sizes(each.sizes)
+                copy_by_dtype([parts[index] for index in each.own], list(each.own.values()))
+                finish(self._group.all_gather(table.view(self._ranks, -1)))
+                copy_by_dtype(list(each.others.values()), [parts[index] for index in each.others])
+
+
+class _Round(NamedTuple):
+    """One all-gather, of a table with a row for each rank.
+
+    Attributes:
+        sizes: Those of the table's parts: each rank's tensors, and then the rest of its row.
+        own: This rank's tensors, by the index of their part.
+        others: The same for the other ranks.
+    """
+
+    sizes: list[int]
+    own: dict[int, Tensor]
+    others: dict[int, Tensor]
+
+    @classmethod
+    def of(cls, buckets: Sequence[list[Tensor]], own_rank: int) -> Self:
+        width = _aligned(max(map(_numel, buckets)))
+        result = cls([], {}, {})
+        for rank, pieces in enumerate(buckets):
+            tensors = result.own if rank == own_rank else result.others
+            tensors.update(enumerate(pieces, start=len(result.sizes)))
+            result.sizes.extend(map(len, pieces))
+            result.sizes.append(width - _numel(pieces))
+        return result
 
 
 def _full_buckets(flat_tensors: Sequence[Tensor], size: int) -> list[list[Tensor]]:

@@ -10,6 +10,7 @@ from torch import distributed, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from horovod_dpsgd.pytorch import never_compiled, private
+from horovod_dpsgd.pytorch.modules import modules_in
 from horovod_dpsgd.system import processes
 
 # With a static graph DDP averages in the first backward pass, whatever the other two say (pytorch/pytorch#143580)
@@ -149,9 +150,9 @@ def active() -> DistributedDataParallel | None:
 def ignored(model: nn.Module) -> set[int]:
     """Return the ids of the parameters and buffers that DDP was told to ignore: each learner has its own."""
     ids: set[int] = set()
-    for module in model.modules():
-        names = {name.lstrip(".") for name in vars(module).get(IGNORED, ())}
-        if names:
+    for module in modules_in(model):
+        if vars(module).get(IGNORED):
+            names = {name.lstrip(".") for name in vars(module)[IGNORED]}
             ids |= {id(t) for name, t in (*module.named_parameters(), *module.named_buffers()) if name in names}
     return ids
 

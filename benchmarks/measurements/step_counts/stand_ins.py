@@ -13,6 +13,7 @@ from horovod_dpsgd.algorithms.rescaling.signal import SignalEstimator
 from horovod_dpsgd.job.groups.nccl import NcclGroup
 from horovod_dpsgd.script.checks.partners import PartnerCheck
 from horovod_dpsgd.script.step.late_changes import LateChanges
+from horovod_dpsgd.script.step.publishing import PublishTiming
 
 FACTORS = (1.41, 1.33, 1.26)  # a real model's tensors get a few different ones, and each takes a parameter group
 
@@ -26,6 +27,7 @@ def assume_ordinary_values() -> None:
         mock.patch(f"horovod_dpsgd.{module}.checksum", lambda _: 0).start()
     mock.patch.object(SignalEstimator, "_find_trained_rows", lambda *_: None).start()
     mock.patch.object(PartnerCheck, "_weights_checked", property(lambda _: True, lambda *_: None), create=True).start()
+    mock.patch.object(PublishTiming, "observe", lambda _: False).start()  # only the first steps compare weights there
     update_factors = Rescaler._update_factors
     have_happened = LateChanges.have_happened
 

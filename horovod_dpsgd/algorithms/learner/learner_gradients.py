@@ -31,6 +31,7 @@ from horovod_dpsgd.job.learners import CallError, Learners
 from horovod_dpsgd.job.process_group import connect_gpus
 from horovod_dpsgd.parameters import scratch_elements
 from horovod_dpsgd.pytorch import backward, ddp, hooks, timeline
+from horovod_dpsgd.pytorch.modules import parameters_in
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.system import processes
 
@@ -267,13 +268,16 @@ class LearnerGradients:
     def _parameters(self) -> list[Tensor]:
         """Return all parameters, in the same order on all ranks. Clipping also counts those without an optimizer."""
         ignored = self._ignored()
+        return [p for p in self._with_ignored() if id(p) not in ignored]
+
+    def _with_ignored(self) -> Iterable[Tensor]:
         everything: list[Tensor] = []
         for optimizer, model in self._models.items():
-            everything.extend(model.parameters())
+            everything.extend(parameters_in(model))
             everything.extend(parameters_of(optimizer))
         for module in self._modules:
-            everything.extend(module.parameters())
-        return [p for p in dict.fromkeys(everything) if id(p) not in ignored]
+            everything.extend(parameters_in(module))
+        return {id(p): p for p in everything}.values()
 
     def _ignored(self) -> set[int]:
         models = [*self._models.values(), *self._modules]
@@ -348,7 +352,7 @@ class LearnerGradients:
         if is_due and self.is_paused:
             is_due = self.are_all_in(Phase.PAUSED_BACKWARD)
         if is_due and self._count_pass(fresh):
-            local = self._unaveraged(self._parameters()) - self._consumed
+            local = self._unaveraged(self._with_ignored()) - self._consumed
             if self.is_paused:
                 local &= self._spared
             if local or self._in_buckets:  # another rank may have gradients beside the buckets

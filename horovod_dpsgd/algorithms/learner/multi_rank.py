@@ -24,7 +24,7 @@ from horovod_dpsgd.algorithms.learner.learner_gradients import LearnerGradients,
 from horovod_dpsgd.algorithms.learner.replica import Replica, State
 from horovod_dpsgd.errors import ModelError
 from horovod_dpsgd.gossip.blocks import has_strides
-from horovod_dpsgd.gossip.buckets import all_gather_, in_buckets
+from horovod_dpsgd.gossip.buckets import RowGathering, in_buckets
 from horovod_dpsgd.job.elastic.shared_memory import SharedMemoryGroup
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import ALIGNMENT, FlatParameters
@@ -102,6 +102,9 @@ class Replicated(Replica):
                 self._dense.append(p.new_empty_strided(p.shape, strides).copy_(p.detach()))
         flat = [dense.as_strided((dense.numel(),), (1,)) for dense in self._dense]
         self._rows = [[flat[index][part] for index, part in cuts] for cuts in self._cuts]
+        whole = self._parameters
+        limit = self.gradients.bucket_elements(whole.nbytes, whole.dtype)
+        self._gathering = RowGathering(self._rows, limit, whole.dtype, self.gradients.group)
 
     def _moved(self) -> list[tuple[Tensor, Tensor]]:
         """Return each parameter whose memory the rows do not view, with the tensor that they view instead."""
@@ -116,10 +119,8 @@ class Replicated(Replica):
 
     def write_back(self) -> None:
         """Give the model every rank's row. Call `read` before the row is changed."""
-        whole = self._parameters
-        limit = self.gradients.bucket_elements(whole.nbytes, whole.dtype)
         with timeline.section("waiting_for_partners"):
-            all_gather_(self._rows, limit, whole.dtype, self.gradients.group, self.gradients.wait)
+            self._gathering.run(self.gradients.wait)
         for p, copy in self._moved():
             p.detach().copy_(copy)
 

@@ -24,6 +24,7 @@ from torch.linalg import vector_norm
 
 from horovod_dpsgd.algorithms.rescaling.matrices import Matrix, is_dense, transposed_weights
 from horovod_dpsgd.parameters import scratch_elements
+from horovod_dpsgd.pytorch.devices import empty_mask
 from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.precision import full_precision
@@ -149,17 +150,23 @@ class _Stack:
         products = torch.zeros_like(start)
         for batch, tensors in self._batches(gradients):
             block = self._matrix.stack(tensors)
-            products[batch, :, self._inputs] = self._project(block, start[batch]) @ block
+            products[batch, :, self._inputs] = (
+                self._project(block, self._own_part(start)[batch].to(block.dtype)) @ block
+            )
         vectors = _normalized(self._sum_over_shards(products))
         is_usable = vectors.flatten(1).any(1)[:, None, None]
         torch.where(is_usable, _orthonormalize_(vectors), self.directions, out=self.directions)
 
     def damp(self, gradients: list[Tensor | None], fraction: float) -> None:
         """Remove this fraction of each gradient along its directions."""
+        directions = self._own_part(self.directions)
         for batch, tensors in self._batches(gradients):
             block = self._matrix.stack(tensors)
-            self._subtract(block, self.directions[batch], fraction)
+            self._subtract(block, directions[batch].to(block.dtype), fraction)
             self._matrix.write_back(block, tensors)
+
+    def _own_part(self, vectors: Tensor) -> Tensor:
+        return vectors[:, :, self._inputs]
 
     def _batches(self, gradients: list[Tensor | None]) -> list[tuple[slice, list[Tensor]]]:
         """Return the gradients that are not None, in runs of up to `_at_once`, each after its place in the stack."""
@@ -173,8 +180,8 @@ class _Stack:
         return [(slice(first, first + len(tensors)), tensors) for first, tensors in runs]
 
     def _project(self, block: Tensor, vectors: Tensor) -> Tensor:
-        """Return (G V)^T for this rank's outputs."""
-        terms = vectors[:, :, self._inputs].to(block.dtype) @ block.mT
+        """Return (G V)^T for this rank's outputs. `vectors` come from `_own_part`."""
+        terms = torch.bmm(vectors, block.mT)
         if self._matrix.has_whole_rows:
             return terms
         outputs = slice(self._matrix.outputs.start, self._matrix.outputs.stop)
@@ -184,18 +191,21 @@ class _Stack:
 
     def _subtract(self, block: Tensor, directions: Tensor, fraction: float) -> None:
         left = self._project(block, directions)
-        right = directions[:, :, self._inputs].to(block.dtype)
+        right = directions
         if self._matrix.is_transposed:  # so that each piece is contiguous
             block = block.mT
             left, right = right, left
-        pieces = max(1, math.ceil(block.numel() / self._piece_size))
-        for piece, factor in zip(block.chunk(pieces, dim=1), left.mT.chunk(pieces, dim=1), strict=True):
-            # A CPU is slow with booleans
-            is_nonzero = torch.ne(piece, 0, out=torch.empty_like(piece, dtype=None if piece.is_cpu else torch.bool))
+        pieces = math.ceil(block.numel() / self._piece_size)
+        for piece, factor in zip(_cut(block, pieces), _cut(left.mT, pieces), strict=True):
+            is_nonzero = torch.ne(piece, 0, out=empty_mask(piece))
             piece.baddbmm_(factor, right, alpha=-fraction).mul_(is_nonzero)
 
     def _sum_over_shards(self, terms: Tensor) -> Tensor:
         return sum_over_shards(terms[..., None], [self._like])[..., 0]
+
+
+def _cut(block: Tensor, pieces: int) -> Sequence[Tensor]:
+    return block.chunk(pieces, dim=1) if pieces > 1 else [block]
 
 
 def _normalized(vectors: Tensor) -> Tensor:

@@ -66,8 +66,8 @@ class Matrix(NamedTuple):
 
         That is a view of a single tensor if it can be, and else a copy.
         """
-        views = [tensor.permute(self.axes) for tensor in tensors]
-        block = views[0][None] if len(views) == 1 else torch.stack(views)
+        views = self._in_order(tensors)
+        block = views[0] if len(views) == 1 else torch.stack(views)
         if block.dtype == torch.float16:  # products of gradients would leave its range
             block = block.float()
         if self.is_transposed:
@@ -77,9 +77,14 @@ class Matrix(NamedTuple):
     def write_back(self, block: Tensor, tensors: Sequence[Tensor]) -> None:
         """Give the tensors the values of their `stack`."""
         if block.data_ptr() != tensors[0].data_ptr():
-            views = [tensor.permute(self.axes) for tensor in tensors]
+            views = self._in_order(tensors)
             rows = block.mT if self.is_transposed else block
             torch._foreach_copy_(views, rows.reshape(len(views), *views[0].shape).unbind())
+
+    def _in_order(self, tensors: Sequence[Tensor]) -> list[Tensor]:
+        if self.axes == tuple(range(len(self.axes))):
+            return list(tensors)
+        return [tensor.permute(self.axes) for tensor in tensors]
 
 
 def is_dense(value: object) -> bool:

@@ -128,8 +128,8 @@ class Rescaler:
         return self._traits
 
     def _held(self) -> list[tuple[Tensor, Group, ParameterTraits]]:
-        traits = iter(self.traits.parameters)
-        return [(p, group, next(traits)) for group in self._optimizer.param_groups for p in group["params"]]
+        groups = [group for group in self._optimizer.param_groups for _ in group["params"]]
+        return list(zip(parameters_of(self._optimizer), groups, self.traits.parameters, strict=True))
 
     @property
     def is_active(self) -> bool:

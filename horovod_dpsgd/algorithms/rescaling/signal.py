@@ -276,9 +276,9 @@ def _signs(device: torch.device) -> Tensor:
     return (2 * bits - 1).float().to(device, non_blocking=True)
 
 
-@lru_cache
-def _zeros(dtype: torch.dtype, device: torch.device) -> Tensor:
-    return torch.zeros(SAMPLES, dtype=dtype, device=device)
+@lru_cache(maxsize=SAMPLES)
+def _zeros(dtype: torch.dtype, device: torch.device, count: int) -> Tensor:
+    return torch.zeros(count, dtype=dtype, device=device)
 
 
 def _vector(values: Sequence[Any], device: torch.device) -> Tensor:
@@ -290,7 +290,9 @@ def _sample(tensors: Sequence[Tensor | None], like: Tensor, ignores_sharding: bo
 
     The samples are strided views, so that a single concatenation gathers them, and not a kernel for each tensor.
     """
-    zeros = _zeros(next((t.dtype.to_real() for t in tensors if t is not None), like.dtype), like.device)
+    dtype = next((t.dtype.to_real() for t in tensors if t is not None), like.dtype)
+    device = like.device
+    zeros = _zeros(dtype, device, SAMPLES)
     padded = []
     for t in tensors:
         if t is None:
@@ -302,9 +304,10 @@ def _sample(tensors: Sequence[Tensor | None], like: Tensor, ignores_sharding: bo
         else:
             start = 0
             piece = _elements(t)
-        padded.append(piece.to(like.device))
-        if start + len(piece) < SAMPLES:
-            padded.append(zeros[start + len(piece) :])
+        padded.append(piece if piece.device == device else piece.to(device))
+        end = start + piece.numel()
+        if end < SAMPLES:
+            padded.append(_zeros(dtype, device, SAMPLES - end))
     return torch.cat(padded).to(like.dtype).view(-1, SAMPLES)
 
 

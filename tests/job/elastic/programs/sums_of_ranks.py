@@ -5,7 +5,7 @@ import warnings
 import torch
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.gossip.buckets import all_gather_
+from horovod_dpsgd.gossip.buckets import RowGathering
 from horovod_dpsgd.job.elastic.shared_memory import SLOT_BYTES, SharedMemoryGroup
 
 ranks = dpsgd.init().fixed_group
@@ -30,6 +30,6 @@ for gathering in group, ranks.group:
         [torch.arange(100.0 * rank), torch.full((7,), rank).bfloat16()][: 2 * rank] for rank in range(ranks.size)
     ]
     rows = [[t * (rank == ranks.rank) for t in row] for rank, row in enumerate(expected)]
-    all_gather_(rows, 16, torch.float32, gathering, lambda done: ranks.wait_until(done, "an all-gather"))
+    RowGathering(rows, 16, torch.float32, gathering).run(lambda done: ranks.wait_until(done, "an all-gather"))
     torch.testing.assert_close(rows, expected, rtol=0, atol=0)
 print("equal")
