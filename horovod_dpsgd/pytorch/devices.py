@@ -1,5 +1,7 @@
 """Identify a GPU, and read small results from it without waiting for it."""
 
+import time
+
 import torch
 from torch import Tensor
 
@@ -13,6 +15,13 @@ def other_accelerator() -> str | None:
 def gpu_name(index: int) -> str:
     """Return a name of this process's GPU number `index` that is the same for all processes of its host."""
     return str(torch.cuda.get_device_properties(index).uuid)
+
+
+def time_when_idle(device: torch.device) -> float:
+    """Wait until the device has done all that is queued, and return `time.perf_counter()`."""
+    if device.type == "cuda":
+        torch.cuda.synchronize(device)
+    return time.perf_counter()
 
 
 def empty_mask(like: Tensor) -> Tensor:

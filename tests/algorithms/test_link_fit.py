@@ -6,7 +6,11 @@ from unittest import mock
 import pytest
 import torch
 
-from horovod_dpsgd.algorithms.traffic import link_fit
+from horovod_dpsgd.algorithms.traffic import codec_trial, link_fit
+from horovod_dpsgd.gossip.codecs import signs
+from horovod_dpsgd.gossip.codecs.codec import CopyCodec
+from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
+from horovod_dpsgd.gossip.codecs.signs import SignCodec
 from horovod_dpsgd.gossip.exchange import ExchangeTimes
 from horovod_dpsgd.gossip.transports import link_trial
 from horovod_dpsgd.gossip.transports.link_trial import Link
@@ -137,3 +141,33 @@ def test_a_latency_needs_more_time_and_only_bytes_need_compression(monkeypatch, 
 )
 def test_other_waits_are_not_blamed_on_the_link(monkeypatch, caplog, waits):
     assert not hints(monkeypatch, caplog, waits, 16)
+
+
+@pytest.mark.parametrize(
+    ("transfer", "coding", "mildest", "expected"),
+    [
+        (1.4, (0.44, 7), 7, 32),  # low bits for all weights would nearly double the step
+        (1.4, (0.08, 30), 7, 7),  # signs are cheap, and more compression would cost more steps than it saves time
+        (40, (0.44, 7), 7, 128),  # never less than the link needs
+        (0.55, (0.08, 30), 1, 1),  # waiting for exact weights is quicker than coding them
+        (0.6, (0.08, 30), 1, 7),
+    ],
+)
+def test_the_choice_counts_the_time_of_the_codec(transfer, coding, mildest, expected):
+    link = Link(0, 1e6 / transfer)
+    assert link_fit.least_compression(link, 10**6, 0.5, mildest, link_fit.CodingTime(*coding)) == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "mildest"), [(ModuloCodec, 7), (SignCodec, signs.MILDEST), (CopyCodec, signs.MILDEST)]
+)
+def test_a_trial_of_the_codec_is_scaled_to_the_part_and_draws_no_global_random_numbers(kind, mildest, monkeypatch):
+    monkeypatch.setattr(codec_trial, "CPU_WEIGHTS", 2**14)
+    monkeypatch.setattr(codec_trial, "time_when_idle", mock.Mock(side_effect=[0, 9, 10, 12, 20, 23]))
+    weights = SimpleNamespace(numel=2**20, nbytes=2**22, device=torch.device("cpu"))
+    algorithm = mock.Mock(part=weights, parameters=weights)
+    algorithm.exchange.codec = mock.Mock(kind)
+    algorithm.rescaler.traits.is_like_adam = True
+    before = torch.get_rng_state()
+    assert codec_trial.measure(algorithm) == (2 * 64, mildest)
+    assert torch.equal(torch.get_rng_state(), before)

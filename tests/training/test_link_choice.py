@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import torch
 
+from horovod_dpsgd.algorithms.traffic import codec_trial, link_fit
 from horovod_dpsgd.gossip.codecs.signs import SignCodec
 from horovod_dpsgd.gossip.transports import link_trial
 from horovod_dpsgd.gossip.transports.link_trial import Link
@@ -28,6 +29,7 @@ def run_on(monkeypatch, tmp_path):
         """Returns a run's state and algorithm. In each measurement, one model takes the next of these seconds."""
         links = [Link(0, 4 * WEIGHTS / each) for each in seconds]
         monkeypatch.setattr(link_trial, "measure", mock.Mock(side_effect=links))
+        monkeypatch.setattr(codec_trial, "measure", lambda _: link_fit.FREE)
         monkeypatch.setattr("horovod_dpsgd.algorithms.traffic.link_choice.LONGEST_PAUSE", 0)
         recipe = Recipe(task="", model="", topology="auto", optimizer=optimizer, lr=1, batch_size=60, max_steps=1)
         topology_choice.settle(recipe, torch.nn.Linear(1000, 1000, device="meta"), node_of)

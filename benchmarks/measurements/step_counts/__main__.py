@@ -9,9 +9,11 @@ It prints a line of JSON for each model and size of host, with these costs of a 
     waits      of the host for its GPU, by a blocking call or by polling
     ms         of CPU time on the step's thread. `ddp_ms` is that of plain DDP, without the optimizer
 
+`memory` is what the library adds to a GPU's peak, in multiples of the trained weights.
 The models' own passes cost nothing here, and the network's transfers are not counted.
 """
 
+import gc
 import json
 import multiprocessing
 import os
@@ -64,6 +66,10 @@ def watched_meter() -> Meter:
     return meter
 
 
+def trained_bytes(model: nn.Module) -> int:
+    return sum(p.nbytes for p in model.parameters() if p.requires_grad)
+
+
 def costs_of_step(meter: Meter, model: nn.Module, optimizer: torch.optim.Optimizer) -> Costs:
     def take_steps(count: int, counts_bytes: bool = False) -> Mapping[str, Counter[str]]:
         meter.costs.clear()
@@ -76,9 +82,11 @@ def costs_of_step(meter: Meter, model: nn.Module, optimizer: torch.optim.Optimiz
         return meter.costs.copy()
 
     take_steps(WARM_UP)
+    gc.collect()
+    torch.cuda.reset_peak_memory_stats()
     moved = take_steps(STEPS, counts_bytes=True)
     counted = take_steps(STEPS)
-    nbytes = sum(p.nbytes for p in model.parameters() if p.requires_grad)
+    nbytes = trained_bytes(model)
     costs = {}
     for part in ("DDP", "waiting", *OWN_PARTS):
         costs[part] = {
@@ -110,10 +118,12 @@ def run_rank(rank: int, ranks_per_host: int, port: int, model: nn.Module, name: 
     trained = models.on_gpu(model)
     wrapped = DistributedDataParallel(model, init_sync=False)
     plain = costs_of_step(meter, wrapped, torch.optim.AdamW(trained, fused=True))
+    plain_peak = torch.cuda.max_memory_allocated()
     optimizer = DecentralizedOptimizer(torch.optim.AdamW(trained, fused=True), wrapped)
     ours = costs_of_step(meter, wrapped, optimizer)
+    memory = round((torch.cuda.max_memory_allocated() - plain_peak) / trained_bytes(model), 2)
     if rank == 0:
-        print(json.dumps({"model": name, "gpus": gpus} | summary(plain, ours)), flush=True)
+        print(json.dumps({"model": name, "gpus": gpus, "memory": memory} | summary(plain, ours)), flush=True)
     distributed.barrier()
     os._exit(0)  # `close` would compute the mean of a large model on the CPU
 

@@ -1,4 +1,4 @@
-"""Count launches, waits, bytes and CPU time on a simulated GPU, and book them to the part of a step that causes them."""
+"""Count launches, waits, bytes and CPU time on a simulated GPU, for each part of a step."""
 
 import ctypes
 import math

@@ -24,10 +24,12 @@ def assume_ordinary_values() -> None:
     """Let the library decide as it does for an equal start, noisy gradients and a script without tricks."""
     ctypes.c_bool.in_dll(ctypes.CDLL(None), "simulated_has_values").value = True  # DDP sends the order of its buckets
     for module in ("algorithms.base", "script.state.state_sync"):
-        mock.patch(f"horovod_dpsgd.{module}.checksum", lambda _: 0).start()
-    mock.patch.object(SignalEstimator, "_find_trained_rows", lambda *_: None).start()
+        mock.patch(f"horovod_dpsgd.{module}.checksum", return_value=0).start()
+    mock.patch.object(SignalEstimator, "_find_trained_rows").start()
     mock.patch.object(PartnerCheck, "_weights_checked", property(lambda _: True, lambda *_: None), create=True).start()
-    mock.patch.object(PublishTiming, "observe", lambda _: False).start()  # only the first steps compare weights there
+    mock.patch.object(
+        PublishTiming, "observe", return_value=False
+    ).start()  # only the first steps compare weights there
     update_factors = Rescaler._update_factors
     have_happened = LateChanges.have_happened
 

@@ -5,7 +5,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
-from horovod_dpsgd.algorithms.traffic import link_fit
+from horovod_dpsgd.algorithms.traffic import codec_trial, link_fit
 from horovod_dpsgd.gossip.transports import link_trial
 from horovod_dpsgd.gossip.transports.link_trial import Link
 from horovod_dpsgd.job.learners import Learners
@@ -47,7 +47,8 @@ def fit(algorithm: DPSGD, job: Learners, step_seconds: float, mildest: float) ->
     nbytes = bytes_of_host(algorithm, job)
     link = link_trial.measure(algorithm.exchange, job)
     seconds = step_seconds * (1 + algorithm.settings.mixing_delay)
-    return Fit(link_fit.least_compression(link, nbytes, seconds, mildest), link)
+    coding = max(job.gather(codec_trial.measure(algorithm)))
+    return Fit(link_fit.least_compression(link, nbytes, seconds, mildest, coding), link)
 
 
 def bytes_of_host(algorithm: DPSGD, job: Learners) -> int:

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from itertools import pairwise
 from statistics import fmean
+from typing import NamedTuple
 
 from horovod_dpsgd.algorithms.base import Settings
 from horovod_dpsgd.gossip.codecs import signs
@@ -24,6 +25,7 @@ WHOLE = 1.0  # no compression
 # At 7 the message of any codec holds all weights. Beyond 256, too many steps are lost
 LADDER = (7.0, 16.0, 32.0, 64.0, 128.0, 256.0)
 LATENCY_SHARE = 1 / 4  # a message that adds less than this to the latency is not worth compressing further
+STEPS_PER_DOUBLING = 1.1  # twice the compression takes about so many times the steps (results/time-to-loss)
 
 TIMED = 10  # exchanges in a row
 TIMED_EVERY = 100  # exchanges
@@ -35,17 +37,47 @@ DISTANT_SECONDS = tcp.DISTANT_RTT / 1e6  # of a round trip
 MAX_LOCAL_STEPS = 8  # that a hint names. Each further one costs loss
 
 
-def least_compression(link: Link, nbytes: int, seconds: float, mildest: float = LADDER[0]) -> float:
+class CodingTime(NamedTuple):
+    """What a codec adds to a step.
+
+    Attributes:
+        seconds: If its message holds all weights.
+        mildest: The compression up to which it does. Beyond that, the time falls with the share of the weights.
+    """
+
+    seconds: float
+    mildest: float
+
+    def at(self, compression: float) -> float:
+        return self.seconds * min(1, self.mildest / compression)
+
+
+FREE = CodingTime(0.0, LADDER[0])
+
+
+def least_compression(
+    link: Link, nbytes: int, seconds: float, mildest: float = LADDER[0], coding: CodingTime = FREE
+) -> float:
     """Return the least compression with which `nbytes` of float32 weights cross within `seconds`.
 
+    It is more than that if the codec would take so long that further steps cost less.
+
     Args:
-        mildest: The least that may be returned. Below `LADDER` it sends exact weights, which is worth a short wait.
+        mildest: The least that may be returned. Below `LADDER` it sends exact weights, which is worth a short wait,
+            and one that is no longer than the codec's time.
     """
     transfer = nbytes / link.bytes_per_second
     available = _left_for_bytes(seconds, link.latency)
-    if mildest < LADDER[0] and transfer / mildest <= max(available, MIN_WAIT_SECONDS):
+    fitting = _round_up(transfer / available)
+    if mildest < LADDER[0] and transfer / mildest <= max(available + coding.at(fitting), MIN_WAIT_SECONDS):
         return mildest
-    return _round_up(transfer / available)
+
+    def time_to_loss(compression: float) -> float:
+        steps: float = STEPS_PER_DOUBLING ** math.log2(max(compression, coding.mildest))
+        return steps * (seconds + coding.at(compression))
+
+    quicker = [rung for rung in LADDER if coding.at(fitting) - coding.at(rung) > MIN_WAIT_SECONDS]
+    return min([fitting, *quicker], key=time_to_loss)
 
 
 def actual_compression(ratio: float, codec: Codec) -> float:

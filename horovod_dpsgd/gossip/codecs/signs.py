@@ -57,7 +57,7 @@ GAIN = 1.25  # of the correction with bounded updates, which makes up for its de
 MAX_AHEAD = 2  # updates that are predicted
 LARGEST_CODE = 126  # of `_Past`: int8 has room for the rounding of its unit
 LEAST_UNIT = 1e-12  # the squares of smaller numbers may vanish from a norm
-TEMPORARIES = 2  # times a batch's size in float32, on a GPU
+TEMPORARIES = 2.5  # times a batch's size in float32, on a GPU
 STATE_KEYS = frozenset({"layout", "anchors", "have_anchors_moved", "past"})
 
 
@@ -138,7 +138,7 @@ class SignCodec(Codec):
         tensors = classes.Tensors(sizes, list(whole_sizes or sizes), list(groups))
         budget = message_bytes(sum(sizes), ratio) // CHUNK_BYTES
         self._classes = classes.divide(tensors, LENGTH, budget, apart_up_to=SMALL)
-        scratch_bytes = (model_bytes or parameters.nbytes) // TEMPORARIES
+        scratch_bytes = int((model_bytes or parameters.nbytes) / TEMPORARIES)
         self._chunks = Chunks(parameters, classes.parts_of(self._classes), LENGTH, self._device, scratch_bytes)
         # These operators are so simple that on a CPU their calls would count in smaller batches
         self._at_once = BLOCK_ELEMENTS // LENGTH if self._device.type == "cpu" else self._chunks.at_once

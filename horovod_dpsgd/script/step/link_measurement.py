@@ -1,14 +1,12 @@
 """Replace `compression="auto"` of a synchronous script by the number that fits its link, after its first steps."""
 
-import time
 from collections.abc import Callable
 from typing import cast
-
-import torch
 
 from horovod_dpsgd.algorithms.adaptable import Adaptable
 from horovod_dpsgd.algorithms.dpsgd import DPSGD
 from horovod_dpsgd.algorithms.traffic import auto_topology, link_choice, link_fit
+from horovod_dpsgd.pytorch.devices import time_when_idle
 from horovod_dpsgd.script.choice import Choice, Options
 from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.topology import Hierarchical
@@ -55,7 +53,4 @@ class LinkMeasurement(StepObserver):
         return options._replace(compression=link_choice.best_fit(algorithm, job, seconds, mildest).compression)
 
     def _now(self) -> float:
-        device = self._algorithm.parameters.device
-        if device.type == "cuda":
-            torch.cuda.synchronize(device)
-        return time.perf_counter()
+        return time_when_idle(self._algorithm.parameters.device)
