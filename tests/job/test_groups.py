@@ -1,11 +1,13 @@
 """By what learners are connected, and where they meet."""
 
 import os
+import threading
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import torch
+from conftest import HUNG
 
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.groups import find, torch_distributed
@@ -72,6 +74,30 @@ def test_a_step_never_reads_the_store_and_a_wait_reads_a_distant_one_rarely(monk
     assert mailbox.arrived(is_waiting=True) == [(0, "first")]
     clock.now += 0.5
     assert mailbox.arrived(is_waiting=True) == [(0, "second")]
+
+
+def test_a_swap_leaves_the_store_to_another_thread(monkeypatch):
+    monkeypatch.setattr(torch_distributed, "SWAP_SECONDS", HUNG)
+    store = torch.distributed.HashStore()
+    mailboxes = [torch_distributed.StoreMailbox(store, rank, 2) for rank in range(2)]
+    users = set()
+    use_store = torch_distributed.StoreMailbox._use_store
+
+    def noting(mailbox, work):
+        users.add(threading.current_thread())
+        use_store(mailbox, work)
+
+    monkeypatch.setattr(torch_distributed.StoreMailbox, "_use_store", noting)
+    for rank, mailbox in enumerate(mailboxes):
+        mailbox.swap([(f"of {rank}", 1 - rank)])
+    for mailbox in mailboxes:
+        mailbox._swapping.join()
+    assert [mailbox.receive() for mailbox in mailboxes] == [(1, "of 1"), (0, "of 0")]
+    assert threading.current_thread() not in users
+
+    mailboxes[0].swap([("unanswered", 1)])
+    mailboxes[0].close()  # sends it, and does not wait for an answer
+    assert mailboxes[1].receive() == (0, "unanswered")
 
 
 def test_a_learner_can_finish_its_step_after_the_host_of_the_store_has_ended():

@@ -1,9 +1,12 @@
 """The code for GPUs and NCCL, run on the stand-in in simulated_gpu/."""
 
 import json
+import os
 import re
 import runpy
 import signal
+import subprocess
+import sys
 
 import pytest
 import simulated_gpu
@@ -62,11 +65,41 @@ def launches_of_damping(matrices):
     return 4.2 * matrices
 
 
-@pytest.mark.slow
-def test_the_damping_of_a_llama_needs_little_memory_and_no_wait(torchrun):
-    without, with_rule = map(json.loads, torchrun(1, GPU_PROGRAMS / "rescaling_costs.py").stdout.splitlines())
-    assert with_rule["waits"] == without["waits"] and with_rule["peak"] < 0.15
-    assert with_rule["launches"] - without["launches"] <= launches_of_damping(matrices=113)
+def on_simulator(*arguments):
+    command = [sys.executable, *arguments]
+    environment = os.environ | simulated_gpu.environment()
+    return subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=True, timeout=HUNG).stdout
+
+
+@pytest.mark.parametrize(
+    ("model", "gpus", "launches", "passes", "memory"),
+    [("resnet50", 8, 380, 15.5, 0.4), slow("gpt2", 8, 370, 13.5, 0.35), slow("gpt2", 1, 800, 40, 1),
+     slow("lora-32", 8, 270, 18, 0.5), slow("llama-1b", 8, 700, 13.5, 0.35)],
+)  # fmt: skip
+def test_what_the_defaults_add_to_a_step(model, gpus, launches, passes, memory):
+    row = json.loads(on_simulator("-m", "benchmarks.measurements.step_counts", model, "--gpus", str(gpus)))
+    added = row["added"]
+    assert added["launches"] <= launches and added["passes"] <= passes and row["memory"] <= memory, row
+    assert row["codec"]["passes"] > 1 and row["damping"]["passes"] > 1, row
+    # The rescaler reads its estimates in one of ten steps, and a check of the first steps may fall among them
+    assert added["waits"] <= 0.2, row
+
+
+POLLING = """
+import ctypes, torch, simulated_gpu
+earlier = torch.cuda.current_stream().record_event()
+ctypes.CDLL(None).simulated_long_kernel()
+later = torch.cuda.current_stream().record_event()
+waits = simulated_gpu.count("waits")
+assert earlier.query() and not later.query() and simulated_gpu.count("waits") == waits
+while not later.query():
+    pass
+print(simulated_gpu.count("waits") - waits)
+"""
+
+
+def test_the_simulator_counts_a_host_that_polls_as_waiting():
+    assert on_simulator("-c", POLLING) == "1\n"
 
 
 def test_what_a_step_costs(torchrun, soak):

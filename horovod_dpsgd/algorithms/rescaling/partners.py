@@ -129,10 +129,10 @@ class Sketches:
         header = {"number": number, "sketch_bytes": len(sketch), "subset": subset}
         payload = sketch + codes
         size = MPI_EAGER_BYTES if self._learners.group.uses_mpi else max(1, len(payload))
-        for receiver in receivers:
-            for start in range(0, max(1, len(payload)), size):
-                piece = {"piece": payload[start : start + size], "is_last": start + size >= len(payload)}
-                self._mailbox.send(header | piece, receiver)
+        pieces = []
+        for start in range(0, max(1, len(payload)), size):
+            pieces.append(header | {"piece": payload[start : start + size], "is_last": start + size >= len(payload)})
+        self._mailbox.swap([(piece, receiver) for receiver in receivers for piece in pieces])
 
     def _receive(self) -> bool:
         """Take one piece from the mailbox. Returns whether there was one."""

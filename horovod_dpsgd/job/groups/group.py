@@ -31,6 +31,11 @@ class Mailbox(ABC):
     def send(self, thing: Any, rank: int) -> None:
         """Send any small picklable object; return at once."""
 
+    def swap(self, messages: Sequence[tuple[Any, int]]) -> None:
+        """Send each (thing, rank), and bring the message of a partner here meanwhile, for a later `receive`."""
+        for thing, rank in messages:
+            self.send(thing, rank)
+
     def announce(self, thing: Any, ranks: Iterable[int]) -> None:
         """Send the same to all other learners, which are `ranks`. One that polls rarely may get only the last few."""
         for rank in ranks:

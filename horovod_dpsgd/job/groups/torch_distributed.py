@@ -37,6 +37,7 @@ log = logging.getLogger(__name__)
 RENDEZVOUS_TIMEOUT = 1800.0  # the time for all learners to arrive; PyTorch's own limit is the same
 POLL_INTERVAL = 0.01  # seconds between polls of the store, which all learners share
 PAUSE_PER_POLL = 4  # times its duration. A poll of a distant store may outlast the wait in which it is made
+SWAP_SECONDS = 2.0  # for which a thread looks for a partner's message. A later one is fetched when it is needed
 ENDING_SECONDS = 5.0  # in which a launcher ends all learners when one has failed
 MAX_ANNOUNCEMENTS = 4  # that the store keeps of each learner
 ANNOUNCED = 2**32  # what an announcement adds to the count of messages, so that one read shows both kinds
@@ -57,6 +58,8 @@ class StoreMailbox(Mailbox):
         self._announced: deque[tuple[int, Any]] = deque(maxlen=MAX_ANNOUNCEMENTS)  # with their numbers
         self._last_of = dict.fromkeys(range(size), 0)  # the number of the last announcement received, by sender
         self._news: deque[tuple[int, Any]] = deque()
+        self._swapping: threading.Thread | None = None
+        self._is_swap_over = threading.Event()
         store.set(f"from {rank}", pickle.dumps([]).hex())
 
     def announce(self, thing: Any, ranks: Iterable[int]) -> None:
@@ -66,6 +69,29 @@ class StoreMailbox(Mailbox):
 
     def send(self, thing: Any, rank: int) -> None:
         self._use_store(lambda: self._publish(f"{rank}/{self._store.add(f'{rank}', 1)}", (self._rank, thing), 1))
+
+    def swap(self, messages: Sequence[tuple[Any, int]]) -> None:
+        """A thread does it, since that takes eight round trips to the store."""
+        self._end_swap()
+        self._is_swap_over.clear()
+        self._swapping = threading.Thread(target=self._swap, args=[messages, self._received], name="horovod_dpsgd-swap")
+        self._swapping.start()
+
+    def _swap(self, messages: Sequence[tuple[Any, int]], received: int) -> None:
+        super().swap(messages)
+        end = time.perf_counter() + SWAP_SECONDS
+        while self._received == received and not self.is_lost and time.perf_counter() < end:
+            if self._is_swap_over.wait(POLL_INTERVAL):
+                return
+            self.fetch()
+
+    def _end_swap(self) -> None:
+        if self._swapping:
+            self._is_swap_over.set()
+            self._swapping.join()
+
+    def close(self) -> None:
+        self._end_swap()
 
     def receive(self) -> tuple[int, Any] | None:
         if not self._news and time.perf_counter() >= self._next_poll:
