@@ -85,6 +85,11 @@ def decentralized_part(state: Any, origin: str = "the checkpoint") -> dict[str, 
     return upgrade.algorithm_state(optimizer[DECENTRALIZED], origin)
 
 
+def run_of(state: Any) -> str:
+    """Return the name of the run that has saved a file's contents, or "" if they have none."""
+    return str(decentralized_part(state)["progress"].get("run", ""))
+
+
 def _weights(state: Any) -> dict[str | int, Tensor]:
     part = decentralized_part(state)
     named = part["model"] | dict(enumerate(part["beside"]))

@@ -16,7 +16,7 @@ class Progress:
             newer.
         offset: Added to the step, it gives the position in the epochs. It is 0 unless `size` has changed.
         read: The batches of the current pass over the loader that finished steps have used.
-        run: A random number that all states of one elastic run share, also across resumes. 0 if it is not known.
+        run: A random number that all states of one run share, also across resumes. 0 until the run has a name.
         pending, taken: Not saved. The batches that this process has read since its last step, and in its current pass.
         own_steps: Not saved. The steps that this process has taken.
         last_step: Not saved. The step at which the script's current `epochs()` or `intervals()` would end.
@@ -33,7 +33,7 @@ class Progress:
         return {name: getattr(self, name) for name in SAVED} | ({"run": self.run} if self.run else {})
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        vars(self).update({name: state[name] for name in SAVED}, run=state.get("run", 0))
+        vars(self).update({name: state[name] for name in SAVED}, run=state.get("run", self.run))
 
     def note_step(self, batches: int) -> None:
         """Count a finished step.

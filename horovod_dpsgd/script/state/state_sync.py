@@ -5,6 +5,7 @@ Horovod, on rank 0 alone. So the learners agree on the state again when the firs
 """
 
 import re
+import secrets
 from collections import deque
 from collections.abc import Callable, Collection
 from typing import Any, NamedTuple, cast
@@ -181,6 +182,14 @@ class StateSync:
     def loaded(self) -> Loaded:
         """What this learner has loaded since the last agreement."""
         return self._loaded
+
+    def name_run(self) -> None:
+        """Let all later states say which run they are of. A loaded state brings the name of its run. Collective.
+
+        An elastic job names its run when it begins.
+        """
+        if not self._is_elastic:
+            self.progress.run = self._choice.job.broadcast(self.progress.run or secrets.randbits(62))
 
     def follow_first(self, saved_by: str | None) -> None:
         """Let the next agreement replace the loaded state by rank 0's, which `saved_by` has saved."""
