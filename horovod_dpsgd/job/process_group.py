@@ -3,8 +3,10 @@
 import logging
 import os
 import socket
-from contextlib import ExitStack
+from contextlib import nullcontext, suppress
 from datetime import timedelta
+from ipaddress import ip_address
+from itertools import chain
 
 import torch
 from torch import distributed
@@ -67,40 +69,53 @@ def connect_gpus(learners: Learners, device: torch.device) -> Group:
 
 def _new_store(learners: Learners) -> distributed.TCPStore:
     """Return a store that rank 0 keeps, at a free port. Collective."""
-    host = _reach_first_host(learners.without_timeout()) if learners.nodes > 1 else LOOPBACK
-    own = None
-    if learners.rank == 0:
-        if learners.nodes == 1:
-            own = serve_store(socket.create_server((LOOPBACK, 0)))
-        else:
-            own = distributed.TCPStore(host, 0, is_master=True, wait_for_workers=False)
+    if learners.nodes > 1:
+        host, listener = _listen_for_other_hosts(learners.without_timeout())
+    else:
+        host = LOOPBACK
+        listener = _listen(host) if learners.rank == 0 else None
+    own = listener and serve_store(listener)
     port = learners.broadcast(own and own.port)
     return own or distributed.TCPStore(host, port)
 
 
-def _reach_first_host(learners: Learners) -> str:
-    """Return a name or address at which all learners reach rank 0, and make gloo reachable too. Collective.
+def _listen_for_other_hosts(learners: Learners) -> tuple[str, socket.socket | None]:
+    """Return an address at which all reach rank 0, and there a socket that listens at no other. Collective.
 
-    MPI also runs on hosts that cannot resolve each other's names. Raises MachineError if no address works.
+    The store has no authentication. It also makes gloo reachable. Raises MachineError if no address works.
     """
-    with ExitStack() as stack:
-        offer = None
-        if learners.rank == 0:
-            has_both = socket.has_dualstack_ipv6()
-            family = socket.AF_INET6 if has_both else socket.AF_INET
-            listener = socket.create_server(("", 0), family=family, dualstack_ipv6=has_both, backlog=socket.SOMAXCONN)
-            stack.enter_context(listener)
-            offer = [learners.hosts[0], *network.addresses().values()], listener.getsockname()[1]
-        hosts, port = learners.broadcast(offer)
-        host = next((host for host in hosts if all(learners.gather(_can_connect(host, port)))), None)
-    if host is None:
-        raise MachineError(f"torch.distributed needs TCP, but some ranks reach rank 0 at none of {', '.join(hosts)}")
-    # On the first host its name may be that of the loopback device
-    own = network.address_towards(host)
-    address = next(filter(None, [own, *learners.gather(own)]), None)
-    if address:
-        network.choose_interface_for_gloo(address)
-    return str(host)
+    addresses = _addresses_of_first_host(learners)
+    for address in addresses:
+        probe = _listen(address) if learners.rank == 0 else None
+        with probe or nullcontext():
+            port = learners.broadcast(probe and probe.getsockname()[1])
+            if port and all(learners.gather(_can_connect(address, port))):
+                break
+    else:
+        tried = ", ".join(addresses)
+        raise MachineError(f"torch.distributed needs TCP, but some ranks reach rank 0 at none of {tried}")
+    network.choose_interface_for_gloo(address)
+    return address, _listen(address) if learners.rank == 0 else None
+
+
+def _addresses_of_first_host(learners: Learners) -> list[str]:
+    """Return them, first those of its name, which hosts may resolve differently or not at all. Collective."""
+    named = []
+    with suppress(socket.gaierror):
+        named = [str(found[0]) for *_, found in socket.getaddrinfo(learners.hosts[0], 0, type=socket.SOCK_STREAM)]
+    of_interfaces = learners.broadcast(list(network.addresses().values()))
+    addresses = dict.fromkeys(chain(*learners.gather(named), of_interfaces))
+    return sorted(addresses, key=lambda address: ip_address(address).is_loopback)  # containers may share that device
+
+
+def _listen(address: str) -> socket.socket | None:
+    """Return a socket at a free port, or None if the address is not this host's, as behind a NAT."""
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    try:
+        return socket.create_server((address, 0), family=family, backlog=socket.SOMAXCONN)
+    except OSError as error:
+        log.debug("cannot listen at %s: %s", address, error)
+        return None
 
 
 def _can_connect(host: str, port: int) -> bool:

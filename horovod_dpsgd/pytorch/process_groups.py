@@ -20,7 +20,7 @@ TIMEOUT = timedelta(days=14)
 
 def serve_store(listener: socket.socket) -> distributed.TCPStore:
     """Start a store's server on a listening socket, which it takes over. Its own socket would use all interfaces."""
-    host, port = listener.getsockname()
+    host, port = listener.getsockname()[:2]
     # PyTorch 2.4's libuv backend refuses a socket, and since 2.16 there is no other backend
     use_libuv = torch.__version__ >= "2.16"
     return distributed.TCPStore(host, port, is_master=True, master_listen_fd=listener.detach(), use_libuv=use_libuv)

@@ -33,6 +33,21 @@ def test_ranks_listen_where_the_others_reach_them(loaded_python, tmp_path):
     assert done.stdout.count("mean 0.5") == 2, done.stderr
 
 
+STORE = """
+import os, torch
+from horovod_dpsgd.integrations import process_group
+process_group.imitate_torchrun()
+torch.distributed.all_reduce(ranks := torch.ones(1))
+print(f"{ranks.item():.0f} ranks, at the loopback: {os.environ['MASTER_ADDR'].startswith('127.')}")
+"""
+
+
+def test_the_frameworks_store_is_reached_from_the_other_host(loaded_python, tmp_path):
+    (tmp_path / "store.py").write_text(STORE)
+    done = run_on_host1(["mpirun", "-np", "2", *mpirun_hosts(1), loaded_python, str(tmp_path / "store.py")], HUNG)
+    assert done.stdout.count("2 ranks, at the loopback: False") == 2, done.stderr
+
+
 EXCHANGE = """
 import torch
 import horovod_dpsgd as dpsgd
