@@ -12,6 +12,8 @@ a single file such as model.pt, these other files go to model-files/.
 
 Weights and floating buffers (BatchNorm's running statistics) are the means over the learners of the newest intact
 checkpoint, or of that of a step. Integer buffers are learner 0's.
+
+No file is replaced, unless an earlier export of the same run has written it.
 """
 
 import gc
@@ -28,7 +30,6 @@ from torch import Tensor
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
-from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.storage.export import (
     base_files,
     base_layout,
@@ -39,7 +40,7 @@ from horovod_dpsgd.training.storage.export import (
     tokenizer_files,
 )
 from horovod_dpsgd.training.storage.export.saved_model import SavedModel
-from horovod_dpsgd.training.storage.run_log import CONFIG
+from horovod_dpsgd.training.storage.export.target import Target
 
 
 def main() -> None:
@@ -49,12 +50,13 @@ def main() -> None:
     which = p.add_mutually_exclusive_group()
     which.add_argument("--step", type=int, help="the checkpoint to export (default: the newest)")
     which.add_argument("--best", action="store_true", help="export the model with the best held-out score")
+    p.add_argument("--partial", action="store_true", help="if some learners' files are lost, average the others")
     p.add_argument("--merge", action="store_true", help="merge a LoRA adapter into its base, and write the whole model")
     p.add_argument("--strip-compile-prefix", action="store_true", help="remove torch.compile's _orig_mod from the keys")
     p.add_argument("--dtype", choices=["float32", "bfloat16"], help="of the weights (default: as they were trained)")
     args = p.parse_args()
     with exit_on_user_error(p.prog):
-        saved = saved_model.load(args.runs, args.step, args.best)
+        saved = saved_model.load(args.runs, args.step, args.best, may_be_partial=args.partial)
         if args.merge:
             _export_merged(saved, args.output, args.dtype)
         else:
@@ -64,52 +66,43 @@ def main() -> None:
 def _export_merged(saved: SavedModel, output: Path, dtype: str | None) -> None:
     if saved.run is None:
         raise UserError("--merge needs the run of a training command. In a script, call peft's merge_and_unload()")
-    if _is_single_file(output):
+    target = Target(output, saved.run_name())
+    if target.is_single_file:
         raise UserError(f"{output}: --merge writes a folder, so give a name without a suffix")
     adapter = model_folder.adapter_config(saved.run)
     if not adapter:
         print(f"{saved.run} has no adapter to merge, so its model is exported as it is")
         _export(saved, output, strips_prefix=False, dtype=dtype)
         return
-    base = _find_base(saved, output)
+    base = _find_base(saved, target)
     origin = f"{saved.origin}, merged into {adapter.get('base_model_name_or_path')}"
     with TemporaryDirectory() as scratch:
         weights = merged_model.merge(saved, saved.run, Path(scratch))
         gc.collect()  # peft's reference cycles keep the model alive, and with it tensors that `_write` could free
-        _write(weights, {}, output, Path(scratch), origin, base, dtype)
+        _write(weights, {}, target, Path(scratch), origin, base, dtype)
 
 
-def _find_base(saved: SavedModel, output: Path) -> dict[str, base_files.Part]:
-    """Return the parts of the run's base model. Raises UserError if the output would replace one."""
+def _find_base(saved: SavedModel, target: Target) -> dict[str, base_files.Part]:
+    """Return the parts of the run's base model. Raises UserError if the export would mix with what the run needs."""
     if saved.run is None:
         return {}
+    output = target.path
+    if output.resolve().is_relative_to((saved.run / model_folder.FOLDER).resolve()):
+        raise UserError(f"{saved.run / model_folder.FOLDER} holds the run's own files: choose another folder")
     base = base_files.find(saved.run)
     of_adapter = model_folder.adapter_config(saved.run).get("base_model_name_or_path")  # the user may have moved it
     sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
     has_name_of_weights = output.name == "model.safetensors" or output.match("model*-of-*.safetensors")
     folder = output.parent if has_name_of_weights else output
-    if folder.resolve() in sources and base_layout.has_weights(folder) and not _is_own_export(folder, saved.run):
+    # A run from scratch reads only the configuration, so the weights beside that may be its own
+    if folder.resolve() in sources and base_layout.has_weights(folder) and not target.recorded():
         raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
     return base
 
 
-def _is_own_export(base: Path, run: Path) -> bool:
-    """Return whether the weights in a base's folder are an export, and the run has read only the configuration."""
-    folders = base, model_folder.files_beside(base / "model.safetensors")
-    has_usage = any((folder / model_folder.USAGE).exists() for folder in folders)
-    if not has_usage or model_folder.adapter_config(run):
-        return False
-    keys, _ = recipe_file.read(run / CONFIG)
-    is_pretrained_by_default = keys["task"] in ("passages", "whisper")
-    return not keys.get("model_options", {}).get("pretrained", is_pretrained_by_default)
-
-
-def _is_single_file(output: Path) -> bool:
-    return not output.is_dir() and output.suffix[1:2].isalpha()  # adapter-v1.5 is a folder, but not model.h5
-
-
 def _export(saved: SavedModel, output: Path, strips_prefix: bool, dtype: str | None = None) -> None:
-    if not (output.suffix or saved.run):
+    target = Target(output, saved.run_name())
+    if not (target.is_single_file or saved.run):
         raise UserError(f"{output}: a script's checkpoint is exported to a .safetensors or .pt file")
     weights = saved.weights
     left_out = saved.left_out
@@ -118,13 +111,13 @@ def _export(saved: SavedModel, output: Path, strips_prefix: bool, dtype: str | N
         left_out = {key.replace("_orig_mod.", ""): value for key, value in left_out.items()}
     elif any("_orig_mod." in key for key in weights):
         print("The keys are those of a compiled model. For a plain one, add --strip-compile-prefix")
-    _write(weights, left_out, output, saved.folder_of_code(), saved.origin, _find_base(saved, output), dtype)
+    _write(weights, left_out, target, saved.folder_of_code(), saved.origin, _find_base(saved, target), dtype)
 
 
 def _write(
     weights: dict[str, Tensor],
     left_out: dict[str, int],
-    output: Path,
+    target: Target,
     run: Path | None,
     origin: str,
     base: dict[str, base_files.Part],
@@ -134,29 +127,29 @@ def _write(
 
     For a folder this empties `weights`, so that a tensor can be freed once it is converted to the file's layout.
     """
-    single_file = _is_single_file(output)
-    if run and not single_file:
-        base_layout.check_target(run / model_folder.FOLDER, output)
-        output, keys = model_folder.copy(run, output)
-        missing = set(keys.values()) - weights.keys()
-        if missing:
-            raise UserError(f"the checkpoint lacks {min(missing)}: resume the run for a step, which saves it")
-        exported = {name: weights[key] for name, key in keys.items()}
-        weights.clear()
-        weights = model_folder.in_file_layout(run, exported)
-    elif left_out.keys() - weights.keys():
-        print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
-    if dtype:
-        _cast(weights, getattr(torch, dtype))
-    save(weights, output)
-    code = model_folder.add_usage(run, output, single_file) if run else ""
-    if run and (code or not single_file):
-        folder = model_folder.files_beside(output) if single_file else output.parent
-        try:
+    single_file = target.is_single_file
+    with target.staged() as file:
+        if run and not single_file:
+            model_folder.check_target(run, target.path)
+            base_layout.check_target(run / model_folder.FOLDER, target.path)
+            file, keys = model_folder.copy(run, file)
+            missing = set(keys.values()) - weights.keys()
+            if missing:
+                raise UserError(f"the checkpoint lacks {min(missing)}: resume the run for a step, which saves it")
+            exported = {name: weights[key] for name, key in keys.items()}
+            weights.clear()
+            weights = model_folder.in_file_layout(run, exported)
+        elif left_out.keys() - weights.keys():
+            print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
+        if dtype:
+            _cast(weights, getattr(torch, dtype))
+        save(weights, file)
+        code = model_folder.add_usage(run, file, single_file, target.folder) if run else ""
+        if run and (code or not single_file):
+            folder = model_folder.files_beside(file) if single_file else file.parent
             base_layout.rewrite(run / model_folder.FOLDER, folder, base, dtype)
             code = tokenizer_files.rewrite(run / model_folder.FOLDER, folder, base.get("tokenizer"), code)
-        except OSError as error:
-            raise UserError(f"cannot write {folder}: {error}") from error
+    output = target.path if single_file else target.path / file.name
     print(f"{output}: {origin}, {sum(tensor.numel() for tensor in weights.values())} numbers")
     if code:
         print(f"\n# To use the model in Python:\n{code}", end="")
@@ -172,7 +165,7 @@ def _cast(weights: dict[str, Tensor], dtype: torch.dtype) -> None:
 def save(weights: dict[str, Tensor], path: Path) -> None:
     """Write a state dict atomically, without copying it. Raises UserError if that fails, or for an unknown suffix."""
     if path.suffix not in (".safetensors", ".pt", ".pth"):
-        raise UserError(f"{path}: the suffix must be .safetensors or .pt, or none for a new folder")
+        raise UserError(f"{path.name}: the suffix must be .safetensors or .pt, or none for a new folder")
     try:
         if path.suffix == ".safetensors":
             safetensors_file.write(path, weights)

@@ -100,7 +100,7 @@ def test_neither_the_base_is_replaced_nor_old_weights_are_served(base, learners,
     links.mkdir()
     for path in before:
         (links / path.name).symlink_to(path)
-    exported(run, links)
+    assert "would replace" in refusal(exported, run, links)
     assert before == {path: path.read_bytes() for path in base.iterdir()}
     (links / "model.safetensors.index.json").touch()
     assert "another model's weights" in refusal(exported, run, links)
@@ -126,17 +126,21 @@ def test_the_runs_processor_and_the_users_licence_stay(base, learners, tmp_path)
     exported(run, model)
     assert [(model / name).read_text() for name in ("LICENSE", "preprocessor_config.json")] == ["mine", '{"size": 384}']
     (base / "model.safetensors").unlink()  # as for a run from scratch, which reads only the configuration
-    assert (exported(run, base) / "model.safetensors").exists()
-    with pytest.raises(SystemExit, match="2"):  # a pretrained run would need these weights
-        exported(run, base)
-    recipe = run / "config.yaml"
-    recipe.write_text(recipe.read_text().replace("pretrained: true", "pretrained: false"))
-    (base / "model.safetensors").write_text("older")
-    assert (exported(run, base) / "model.safetensors").read_bytes() == (model / "model.safetensors").read_bytes()
-    (base / "usage.py").unlink()
-    (base / "model.safetensors").unlink()
-    exported(run, base / "model.safetensors").write_text("older")
-    assert exported(run, base / "model.safetensors").read_bytes() != b"older"
+    assert "config.json" in refusal(exported, run, base)
+    for dtype in ("float32", "bfloat16"):
+        exported(run, base / "model.safetensors", "--dtype", dtype)
+
+
+def test_only_an_export_of_the_same_run_is_replaced(base, learners, tmp_path):
+    task = chat_task(base)
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    model = exported(run, tmp_path / "model")
+    exported(run, model, "--dtype=bfloat16")
+    for own in (run / "export", run / "export/model.pt", next(run.glob("checkpoints/*/learner-000.pt"))):
+        assert "run" in refusal(exported, run, own)
+    other = train(task.recipe, task, learners, tmp_path / "other")
+    assert "would replace" in refusal(exported, other, model)
+    assert str(model) in (model / "usage.py").read_text()
 
 
 @pytest.mark.parametrize("owner", ["run/export", "model"])

@@ -16,6 +16,7 @@ from export.language import TRAINING, save_base
 from horovod_dpsgd.export import _write
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.storage.export import model_folder
+from horovod_dpsgd.training.storage.export.target import Target
 
 transformers = pytest.importorskip("transformers")
 
@@ -38,7 +39,7 @@ def export(task, run, name):
     """Export a new model to run/name, and return it."""
     model = task.make_model()
     model_folder.prepare(run, task, model)
-    _write(model.state_dict(), {}, run / name, run, "", {}, None)
+    _write(model.state_dict(), {}, Target(run / name, "run"), run, "", {}, None)
     return model
 
 

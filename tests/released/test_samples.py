@@ -17,6 +17,7 @@ from benchmarks.common import network_source
 from horovod_dpsgd.export import _write
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training.storage.export import saved_model
+from horovod_dpsgd.training.storage.export.target import Target
 from released.jobs import END, SAMPLES, SAVED, launch, train
 
 pytestmark = pytest.mark.mpi
@@ -45,7 +46,7 @@ def read(path):
 
 def heldout_loss_of_export(run, weights, data, config):
     """Exports `weights` with the model's files in `run`, and runs the export's usage.py on the raw held-out data."""
-    _write(weights, {}, run / "model.pt", run, "the resumed run", {}, None)
+    _write(weights, {}, Target(run / "model.pt", "run"), run, "the resumed run", {}, None)
     (run / "data").symlink_to(data)
     with patch.object(sys, "path", list(sys.path)), torch.no_grad():
         forget_exported_network()

@@ -83,9 +83,20 @@ def test_export_averages_the_files_of_several_disks(tmp_path, monkeypatch, capsy
     assert exported() == 32
     with pytest.raises(SystemExit, match="2"):
         exported("--step", "150")
-    assert "no checkpoint of step 150" in capsys.readouterr().err
+    assert "no intact checkpoint of step 150" in capsys.readouterr().err
 
     compiled = state_of(0, 300)
     compiled["optimizer"]["decentralized"]["model"] = {"_orig_mod.weight": torch.tensor([7.0])}
     CheckpointFolder(tmp_path / "a", "a").save(compiled, 300)
     assert exported("--strip-compile-prefix") == 7
+
+    for learner in range(2):
+        state = state_of(learner, 400)
+        state["optimizer"]["decentralized"]["saved_by"] = f"learner {2 * learner} of 4, topology ring of 2 ranks each"
+        CheckpointFolder(tmp_path / "ab"[learner], "a", learner).save_local(state, 400)
+        if learner == 0:
+            with pytest.raises(SystemExit, match="2"):
+                exported()
+            assert "lacks the files of 1 of its 2 learners" in capsys.readouterr().err
+            assert exported("--partial") == 1
+    assert exported() == 1.5

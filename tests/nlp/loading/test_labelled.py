@@ -348,7 +348,9 @@ def test_the_exported_folder_gives_the_logits_of_the_trained_model(task, tmp_pat
     if rank:
         loaded = peft.AutoPeftModelForSequenceClassification.from_pretrained(target, num_labels=3)
         assert not any("embeddings" in name for name in keys)
-        assert "already holds a full model" in error_line(UserError, model_folder.copy, tmp_path, tmp_path / "bert")
+        assert "already holds a full model" in error_line(
+            UserError, model_folder.check_target, tmp_path, tmp_path / "bert"
+        )
     else:
         loaded = transformers.AutoModelForSequenceClassification.from_pretrained(target)
         assert loaded.config.id2label == {0: "calm", 1: "gale", 2: "sea"}

@@ -137,6 +137,8 @@ torch.testing.assert_close(weights("a/run", "b/run", step=4), weights("shared/ru
 with contextlib.redirect_stderr(io.StringIO()) as warning:
     assert "2 of the 4 ranks" in saved_model.load([top / "a/run"], 4).origin
 assert "only 2 of 4 ranks" in warning.getvalue()
+with pytest.raises(UserError, match="lacks the files of 2 of its 4 ranks"):  # as export asks
+    saved_model.load([top / "a/run"], 4, may_be_partial=False)
 
 # A resume takes the newest step that both have, and is exact
 train("parts", "--max-steps 4")

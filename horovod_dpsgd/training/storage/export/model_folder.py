@@ -139,10 +139,17 @@ def base_weights(run: Path, model: nn.Module) -> list[str]:
     return [key for key in frozen if key not in adapter and ".original_module." not in key]
 
 
+def check_target(run: Path, target: Path) -> None:
+    """Raise UserError if the folder `target` holds a model that would be loaded in place of the run's."""
+    adapter = (run / FOLDER / ADAPTER_CONFIG).exists()
+    if (target / (MODEL_CONFIG if adapter else ADAPTER_CONFIG)).exists():
+        raise UserError(f"{target} already holds {'a full model' if adapter else 'an adapter'}: choose another folder")
+
+
 def copy(run: Path, target: Path) -> tuple[Path, dict[str, str]]:
     """Copy everything but the weights to `target`. Return the weights' file, and the state dict's key for each tensor.
 
-    Raises UserError if the run has no such files, or if `target` holds a model that would be loaded in their place.
+    Raises UserError if the run has no such files.
     """
     folder = run / FOLDER
     if not (folder / TENSORS).exists():
@@ -151,8 +158,6 @@ def copy(run: Path, target: Path) -> tuple[Path, dict[str, str]]:
             f"For an older run, train ... --output {run} --resume adds it"
         )
     adapter = (folder / ADAPTER_CONFIG).exists()
-    if (target / (MODEL_CONFIG if adapter else ADAPTER_CONFIG)).exists():
-        raise UserError(f"{target} already holds {'a full model' if adapter else 'an adapter'}: choose another folder")
     copy_files(folder, target)
     if _model_config(folder).get("model_type") == "whisper":
         try:
@@ -197,11 +202,14 @@ def files_beside(weights: Path) -> Path:
     return weights.with_name(f"{weights.stem}-files")
 
 
-def add_usage(run: Path, weights: Path, single_file: bool) -> str:
+def add_usage(run: Path, weights: Path, single_file: bool, final_folder: Path) -> str:
     """Return the code that loads the exported `weights`, or "" if the run has none.
 
     It is also saved with the export, where it finds the files from its own path, so that they can be moved. A single
     file, such as model.pt, gets the other files that it needs in a folder beside it, model-files.
+
+    Args:
+        final_folder: Where these files will be when the code runs.
     """
     code = loading_code(run, single_file)
     if not code:
@@ -218,8 +226,8 @@ def add_usage(run: Path, weights: Path, single_file: bool) -> str:
             code = f"from safetensors.torch import load_file\nstate_dict = load_file({path_code})\n{code}"
         else:
             code = f"import torch\nstate_dict = torch.load({path_code})\n{code}"
-    write_whole(folder / USAGE, f"{FIND_FOLDER.format(typed=str(folder))}{code}\n")
-    return f"folder = {str(folder)!r}\n{code}\n"
+    write_whole(folder / USAGE, f"{FIND_FOLDER.format(typed=str(final_folder))}{code}\n")
+    return f"folder = {str(final_folder)!r}\n{code}\n"
 
 
 def _uses_state_dict(code: str) -> bool:
@@ -228,8 +236,6 @@ def _uses_state_dict(code: str) -> bool:
 
 def copy_files(folder: Path, target: Path) -> None:
     """Copy a run's export folder, without the files that only this package reads."""
-    if folder.resolve() == target.resolve():
-        raise UserError(f"{target} holds the run's own files: choose another folder")
     try:
         _copy_folder(folder, target, without=(TENSORS, LOADING, CONVERSIONS, CLASS_CHECKSUMS))
     except OSError as error:
@@ -238,7 +244,7 @@ def copy_files(folder: Path, target: Path) -> None:
 
 def _copy_folder(folder: Path, target: Path, without: tuple[str, ...] = ()) -> None:
     """`shutil.copytree` would also copy a write protection. A private folder stays private."""
-    paths = [path for path in folder.iterdir() if path.name not in without]
+    paths = [path for path in folder.iterdir() if path.name not in (*without, "__pycache__")]
     target.mkdir(folder.stat().st_mode & 0o777 | 0o700, parents=True, exist_ok=True)
     for path in paths:
         if path.is_dir():

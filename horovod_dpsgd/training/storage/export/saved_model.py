@@ -1,5 +1,6 @@
 """Find the mean model of a run, whichever kind of job or script has saved it."""
 
+import hashlib
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -7,6 +8,7 @@ from pathlib import Path
 from torch import Tensor
 
 from horovod_dpsgd.errors import DataError, UserError
+from horovod_dpsgd.system.checkpoint_choice import Held, choose
 from horovod_dpsgd.system.checkpoint_files import damage, peek
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config import recipe_file
@@ -14,6 +16,11 @@ from horovod_dpsgd.training.storage import best_model, earlier_code, frozen_base
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, script_checkpoint
 from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
 from horovod_dpsgd.training.storage.run_log import CONFIG
+
+PARTIAL = (
+    "the checkpoint of step {} {}, so its mean would be a worse model. Give the folder of each host, or another "
+    "--step. If those files are lost, --partial averages the rest"
+)
 
 
 @dataclass(frozen=True)
@@ -26,6 +33,7 @@ class SavedModel:
         run: The run's folder. None for the checkpoint of a script.
         origin: Where the weights are from, for the user.
         best: Their evaluation, if they are the run's best model.
+        script_run: Takes the place of `run_name` for the checkpoint of a script.
     """
 
     weights: dict[str, Tensor]
@@ -34,17 +42,36 @@ class SavedModel:
     run: Path | None
     origin: str
     best: best_model.Record | None = None
+    script_run: str = ""
+
+    def run_name(self) -> str:
+        """Return a name that no other run has, not even a later one in the same folder, if its checkpoints have one."""
+        if self.run is None:
+            return self.script_run
+        for folder in checkpoint.folders(self.run / "checkpoints"):
+            with suppress(ValueError):  # `load` reports a damaged checkpoint
+                return Manifest.read(folder).lineage.run or _name_of_folder(self.run)
+        for path in self.run.glob("checkpoints/*.pt"):
+            if script_checkpoint.BATCHES.fullmatch(path.name) and not damage(path, with_tensors=False):
+                return script_checkpoint.run_of(path) or _name_of_folder(self.run)
+        return _name_of_folder(self.run)
 
     def folder_of_code(self) -> Path | None:
         """Return the folder whose `export` has the code of these weights: the run's, unless that code has changed."""
         return self.run and earlier_code.find(self.run, self.step, self.best)
 
 
-def load(places: list[Path], step: int | None = None, best: bool = False) -> SavedModel:
+def _name_of_folder(folder: Path) -> str:
+    """Return a hash, since an export may be published."""
+    return hashlib.sha256(bytes(folder.resolve())).hexdigest()
+
+
+def load(places: list[Path], step: int | None = None, best: bool = False, may_be_partial: bool = True) -> SavedModel:
     """Return the model of the newest intact checkpoint, of a step, or of the best evaluation. Raises UserError.
 
     Args:
         places: A run, one of its checkpoints, its best.pt, or the folders of several disks.
+        may_be_partial: Whether to average the learners that are there, with a warning, if the files of others are not.
     """
     first = places[0]
     run = run_around(first)
@@ -59,33 +86,67 @@ def load(places: list[Path], step: int | None = None, best: bool = False) -> Sav
         folders = [path / "checkpoints" if _is_elastic(path) else path for path in places]
         saved = script_checkpoint.find(folders, step, run if _is_elastic(run) else None)
         if saved:
+            if saved.lacking:
+                lack = f"lacks the files of {saved.lacking}"
+                if not may_be_partial:
+                    raise UserError(PARTIAL.format(saved.step, lack))
+                say(f"warning: the checkpoint of step {saved.step} {lack}, so this is the mean of the others")
             origin = f"the model after step {saved.step}, from {', '.join(map(str, saved.files))}"
-            return SavedModel(*saved.mean_model(), saved.step, saved.run, origin)
+            name = script_checkpoint.run_of(saved.files[0]) or _name_of_folder(first)
+            return SavedModel(*saved.mean_model(), saved.step, saved.run, origin, script_run=name)
     parts = _parts(places, step)
     manifest = parts[0]
     ranks = checkpoint.ranks_in_mean(*parts)
     whose = "the model" if manifest.learners == 1 else f"the mean model of {ranks} ranks"
     if ranks < manifest.learners:
+        if not may_be_partial and _learners_differ(run, manifest):
+            hosts = manifest.hosts_beside([rank for part in parts for rank in part.ranks_here()])
+            lack = f"lacks the files of {manifest.learners - ranks} of its {manifest.learners} ranks ({hosts})"
+            raise UserError(PARTIAL.format(manifest.step, lack))
         whose = f"the mean model of {ranks} of the {manifest.learners} ranks"
     origin = f"{whose} after step {manifest.step}"
     return SavedModel(checkpoint.mean_model(*parts), checkpoint.left_out(manifest), manifest.step, run, origin)
 
 
+def _learners_differ(run: Path, manifest: Manifest) -> bool:
+    """Return False if any rank's weights stand for those of all."""
+    if manifest.members and len(manifest.members) == 1:
+        return False
+    keys = recipe_file.read(run / CONFIG)[0] if (run / CONFIG).is_file() else {}
+    return not str(keys.get("algo")).startswith("ssgd")
+
+
 def _parts(places: list[Path], step: int | None) -> list[Manifest]:
-    """Return one checkpoint of a fixed group in each place: that of `step`, or else the newest that all have."""
+    """Return the parts of a fixed group's checkpoint: that of `step`, or else the newest complete one."""
     folders = [place if _has_manifest(place) else run_around(place) / "checkpoints" for place in places]
     if len(places) == 1:
         return [_manifest(folders[0], step)]
     if not any(_has_manifest(folder) or checkpoint.folders(folder) for folder in folders):
         raise UserError(f"none of {', '.join(map(str, places))} holds a script's checkpoint")
     if step is None:
-        step = min(_manifest(folder, None).step for folder in folders)
-    parts = [_manifest(folder, step) for folder in folders]
+        newest = [_manifest(folder, None) for folder in folders]
+        chosen = choose([_held(disk, manifest) for disk, manifest in enumerate(newest)], list(map(str, places)))
+        if chosen and chosen.is_complete:
+            return _together([newest[part.disk] for part in chosen.parts])
+        step = min(manifest.step for manifest in newest)  # only some hosts had finished the last save
+    return _together([_manifest(folder, step) for folder in folders])
+
+
+def _together(parts: list[Manifest]) -> list[Manifest]:
+    """Return the parts. Raises UserError if they are not of one save."""
     with_files = [part for part in parts if part.files]  # a full disk may have only the mean
     for part in with_files:
         if part.files != with_files[0].files:
             raise UserError(f"{with_files[0].folder} and {part.folder} are not parts of one checkpoint")
     return parts
+
+
+def _held(disk: int, manifest: Manifest) -> Held:
+    has_mean = (manifest.folder / checkpoint.MEAN).exists()
+    ranks = frozenset(range(manifest.learners) if has_mean else manifest.ranks_here())
+    run, branch = manifest.lineage
+    named_run = run if branch else ""  # without a branch, each checkpoint has a name of its own
+    return Held(disk, manifest.folder, manifest.step, named_run, ranks=ranks, size=manifest.learners, save=branch)
 
 
 def data_fingerprint(run: Path) -> dict[str, float]:

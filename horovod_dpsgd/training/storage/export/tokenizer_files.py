@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from horovod_dpsgd.system.files import write_json, write_whole
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.storage import user_files
 from horovod_dpsgd.training.storage.export import transformers_layout
 from horovod_dpsgd.training.storage.export.base_files import Part
 from horovod_dpsgd.training.storage.export.model_folder import USAGE, copy_file, read_json
@@ -114,12 +113,12 @@ def rewrite(files: Path, target: Path, base: Part | None, code: str) -> str:
     try:
         trained = Trained(files, loader)
     except Exception as error:  # the libraries may be missing, and tokenizers raises plain Exception
-        _set_aside_leftovers(files, target, [])
+        _remove_leftovers(files, target, [])
         say(f"warning: the export has the tokenizer that the run has saved, which cannot be checked: {error!r}")
         return code
 
     versions = list(_versions(trained, own, base))
-    _set_aside_leftovers(files, target, versions[0].of_base)
+    _remove_leftovers(files, target, versions[0].of_base)
     copied: list[Path] = []
     for version in versions:
         _write(version, files, target, base, copied)
@@ -128,7 +127,7 @@ def rewrite(files: Path, target: Path, base: Part | None, code: str) -> str:
             return code
 
     write_json(target / SETTINGS, own)
-    problem = f"{loader} gives other tokens for {target} than the run was trained on"
+    problem = f"{loader} gives other tokens for the export than the run was trained on"
     if not trained.splits_like(target, PLAIN):
         say(f"warning: {problem}")
         return code
@@ -182,17 +181,17 @@ def _write(version: Version, files: Path, target: Path, base: Part | None, copie
         write_json(target / SETTINGS, stated)
 
 
-def _set_aside_leftovers(files: Path, target: Path, of_base: list[Path]) -> None:
-    """Set aside the files of an earlier export's tokenizer. A chat template stays, since users add their own."""
+def _remove_leftovers(files: Path, target: Path, of_base: list[Path]) -> None:
+    """Remove the files of another tokenizer. A chat template stays, since users add their own."""
     if "Whisper" in read_json(files / SETTINGS).get("tokenizer_class", ""):  # `whisper_files` has just written some
         return
     for name in OPTIONAL:
         if (files / name).exists() or Path(name) in of_base:
             continue
         if name != CHAT_TEMPLATE:
-            user_files.set_aside(target / name)
+            (target / name).unlink(missing_ok=True)
         elif (target / name).exists():
-            say(f"warning: {target / name} is no part of this export: delete it if it belongs to another model")
+            say(f"warning: the folder's {name} is no part of this export: delete it if it belongs to another model")
 
 
 def _with_plain_loader(code: str) -> str:

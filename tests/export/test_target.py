@@ -1,0 +1,68 @@
+"""An export replaces only what an earlier export of the same run has written."""
+
+from pathlib import Path
+
+import pytest
+
+from horovod_dpsgd.errors import UserError
+from horovod_dpsgd.training.storage.export.target import Target
+
+
+def export(path: Path, files: dict[str, str | None], run: str = "a") -> None:
+    """Export files with these texts, and remove those that have None."""
+    target = Target(path, run)
+    with target.staged() as staged:
+        write(staged.parent if target.is_single_file else staged, files)
+
+
+def write(folder: Path, files: dict[str, str | None]) -> None:
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        if text is None:
+            (folder / name).unlink()
+        else:
+            (folder / name).write_text(text)
+
+
+def texts(folder: Path, pattern: str = "*") -> dict[str, str]:
+    return {str(path.relative_to(folder)): path.read_text() for path in folder.rglob(pattern) if path.is_file()}
+
+
+def test_a_later_export_replaces_the_earlier_one_and_leaves_the_users_files(tmp_path):
+    export(tmp_path / "model", {"weights": "1", "code/old.py": "1"})
+    write(tmp_path / "model", {"README.md": "mine", "LICENSE": "mine"})
+    for text in "23":
+        export(tmp_path / "model", {"weights": text})
+    assert texts(tmp_path / "model", "[!.]*") == {"weights": "3", "README.md": "mine", "LICENSE": "mine"}
+
+
+@pytest.mark.parametrize(
+    ("users", "exported", "run"),
+    [
+        ({}, {"weights": "2"}, "another run"),
+        ({"weights": "edited"}, {"weights": "2"}, "a"),
+        ({"code/net.py": "mine"}, {"weights": "2", "code/net.py": "2"}, "a"),
+        ({"code": "a file"}, {"weights": "2", "code/net.py": "2"}, "a"),
+        ({"usage.py/notes": "a folder"}, {"weights": "2", "usage.py": "2"}, "a"),
+        ({"LICENSE": "mine"}, {"LICENSE": "2"}, "a"),
+        ({"tokenizer.model": "mine"}, {"weights": "2", "tokenizer.model": None}, "a"),
+    ],
+)
+def test_a_refusal_changes_nothing(tmp_path, users, exported, run):
+    export(tmp_path / "model", {"weights": "1"})
+    write(tmp_path / "model", users)
+    before = texts(tmp_path)
+    with pytest.raises(UserError, match=f"would replace {tmp_path}/model/"):
+        export(tmp_path / "model", exported, run)
+    assert texts(tmp_path) == before
+
+
+@pytest.mark.parametrize("name", ["model.pt", "model-files/usage.py"])
+def test_a_single_file_and_its_folder_are_protected(tmp_path, name):
+    write(tmp_path, {name: "1"})
+    with pytest.raises(UserError, match=name):
+        export(tmp_path / "model.pt", {"model.pt": "2", "model-files/usage.py": "2"})
+    assert texts(tmp_path) == {name: "1"}
+    for text in "12":  # to write the same again loses nothing
+        export(tmp_path / "model.pt", {"model.pt": text, "model-files/usage.py": text})
+    assert texts(tmp_path, "[!.]*") == {"model.pt": "2", "model-files/usage.py": "2"}
