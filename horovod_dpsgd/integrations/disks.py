@@ -8,66 +8,49 @@ import re
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
-from horovod_dpsgd.errors import DataError, MachineError
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.job.disks import broadcast_file
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.script.warnings import log
+from horovod_dpsgd.system.checkpoint_choice import Held, NoneIntact, choose, describe
 
 OF_ONE_RANK = re.compile(r"(learner|rng_state|random_states|token_count)_\d+\.\w+")
 TEMPORARY = "horovod_dpsgd-"  # begins the names of the copies
 WHAT = "finding the newest checkpoint"
 
 
-class Held(NamedTuple):
-    """A checkpoint on a rank's disk.
+def newest(own: Sequence[Held], ranks: Learners, is_evaluated: bool = False) -> Held | None:
+    """Return the checkpoint to load, whose `disk` is a rank that has it, or None if no disk has any. Collective.
 
-    Attributes:
-        is_whole: Whether it has the model, and not only the files of single ranks.
-    """
-
-    path: str
-    step: int
-    is_whole: bool
-
-
-def newest(held: Sequence[Sequence[Held]], ranks: Learners) -> tuple[int, Held] | None:
-    """Return the newest whole checkpoint with the first rank that has it, or None if the disks have nothing.
-
-    It warns if some disk has another step, and raises DataError if there are only parts.
+    It warns if some disk has another step. Raises DataError if they are of different runs, or if none is intact.
 
     Args:
-        held: What each rank has.
+        own: The checkpoints on this rank's disk that come into question.
+        is_evaluated: Whether to take that of the first rank that has one, since the best model is not the newest.
     """
-    listed = [(rank, each) for rank, of_rank in enumerate(held) for each in of_rank]
-    if not listed:
+    listings = list(zip(ranks.hosts, ranks.gather(list(own), WHAT), strict=True))
+    disks = [rank for rank, listing in enumerate(listings) if listings.index(listing) == rank]
+    held = [replace(each, disk=rank) for rank in disks for each in listings[rank][1]]
+    try:
+        chosen = choose(held, ranks.hosts, held[0].step if is_evaluated and held else None)
+    except NoneIntact as error:
+        raise NoneIntact(
+            f"{error}. A disk may have only the files of single ranks. The rest is then on the host that had rank 0: "
+            "bring that host back, or copy its folder. To start over, name another folder"
+        ) from None
+    if chosen is None:
         return None
-    whole = [(rank, each) for rank, each in listed if each.is_whole]
-    if not whole:
-        raise DataError(
-            f"no disk has a whole checkpoint: {_describe(held, ranks)}. The rest is on the host that had rank 0: bring "
-            "that host back, or copy its folder. To start over, delete the folder on every host"
-        )
-    source, chosen = max(whole, key=lambda pair: pair[1].step)
-    last_steps = {max((each.step for each in of_rank), default=None) for of_rank in held}
-    if last_steps != {chosen.step} and ranks.rank == 0:
+    first = chosen.first
+    last_steps = {max((each.step for each in listing), default=None) for _, listing in listings}
+    if last_steps != {first.step} and ranks.rank == 0:
         line = "loading %s, of step %d, from the disk of %s (rank %d): %s"
-        log.warning(line, chosen.path, chosen.step, ranks.hosts[source], source, _describe(held, ranks))
-    return source, chosen
-
-
-def _describe(held: Sequence[Sequence[Held]], ranks: Learners) -> str:
-    first_rank_with: dict[tuple[str, str], int] = {}
-    for rank, of_rank in enumerate(held):
-        what = "none"
-        if of_rank:
-            last = max(of_rank, key=lambda each: each.step)
-            what = f"step {last.step}" if last.is_whole else f"only a part of step {last.step}"
-        first_rank_with.setdefault((ranks.hosts[rank], what), rank)
-    return "; ".join(f"{host} (rank {rank}) has {what}" for (host, what), rank in first_rank_with.items())
+        steps = describe(held, ranks.hosts, disks)
+        log.warning(line, first.path, first.step, ranks.hosts[first.disk], first.disk, steps)
+    return first
 
 
 @contextmanager
@@ -78,18 +61,17 @@ def newest_folder(own: Sequence[Held], ranks: Learners) -> Iterator[str | None]:
         own: The folders on this rank's disk that come into question.
     """
     ranks = ranks.without_timeout()
-    found = newest(ranks.gather(list(own), WHAT), ranks)
-    if found is None:
+    chosen = newest(own, ranks)
+    if chosen is None:
         yield None
         return
-    source, chosen = found
-    same = next((each for each in own if each.step == chosen.step), None)
+    same = max((each for each in own if each.step == chosen.step), key=lambda each: each.is_intact, default=None)
     with ExitStack() as stack:
-        copy = stack.enter_context(copied(Path(chosen.path), source, same is not None and same.is_whole, ranks))
+        copy = stack.enter_context(copied(chosen.path, chosen.disk, same is not None and same.is_intact, ranks))
         if copy:
             yield str(stack.enter_context(_view(copy, same)))
         else:
-            yield same and same.path
+            yield str(same.path) if same else None
 
 
 @contextmanager
@@ -135,7 +117,7 @@ def _view(copy: Path, part: Held | None) -> Iterator[Path]:
     """Yield a folder of links to a copy's files, and to those of single ranks on this disk, which resume exactly."""
     targets = {path.name: path for path in copy.iterdir()}
     if part:
-        targets |= {path.name: path for path in Path(part.path).iterdir() if OF_ONE_RANK.fullmatch(path.name)}
+        targets |= {path.name: path for path in part.path.iterdir() if OF_ONE_RANK.fullmatch(path.name)}
     with tempfile.TemporaryDirectory(prefix=TEMPORARY) as temporary:
         view = Path(temporary, copy.name)
         view.mkdir()

@@ -27,9 +27,9 @@ import torch
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.base import copy_state
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.integrations import disks, process_group, warn_if_older
+from horovod_dpsgd.integrations import disks, lightning_names, process_group, warn_if_older
 from horovod_dpsgd.integrations.mean import Mean
-from horovod_dpsgd.integrations.resuming import load_own
+from horovod_dpsgd.integrations.resuming import load_own, own_run
 from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.pytorch import scaler
@@ -38,6 +38,7 @@ from horovod_dpsgd.script.mean import Weights
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system import processes
+from horovod_dpsgd.system.checkpoint_choice import Held
 
 if TYPE_CHECKING:
     from lightning.pytorch import Trainer
@@ -47,6 +48,7 @@ else:  # Each package refuses the other's classes. So objects get their base cla
     LightningEnvironment = DDPStrategy = object
 
 PACKAGES = ("lightning.pytorch", "pytorch_lightning")
+RUN = "dpsgd_run"  # the key of the run's name in a checkpoint, which may have no optimizer's state
 
 
 def _package() -> ModuleType:
@@ -118,7 +120,7 @@ class DecentralizedStrategy(DDPStrategy):
         self.mean = Mean()
         self._resumed_from: str | Path | None = None
         self._is_resuming = False  # whether all ranks are about to load a checkpoint
-        self._is_keeper_of: dict[str, bool] = {}  # by folder: whether this rank is the first of its disk
+        self.is_keeper_of: dict[str, bool] = {}  # by folder: whether this rank is the first of its disk
         self._just_saved: tuple[dict[str, Any], str | Path, Any] | None = None  # until the next barrier
 
     # Ranks and devices
@@ -161,6 +163,7 @@ class DecentralizedStrategy(DDPStrategy):
             wrapped = DecentralizedOptimizer(plain, self.lightning_module, **self.options)
             if getattr(self.precision_plugin, "scaler", None) is None:
                 scaler.ask_for_every_step(wrapped, False)  # or Lightning refuses to clip, even without scaling
+            wrapped.participant.state_sync.name_run()
             wrapped.participant.usage.averaged_by = "trainer.strategy"
             if not self.mean.optimizers:
                 wrapped.participant.usage.share_buffers(self.lightning_module)
@@ -228,6 +231,8 @@ class DecentralizedStrategy(DDPStrategy):
             return super().optimizer_state(optimizer)
 
     def save_checkpoint(self, checkpoint: dict[str, Any], filepath: str | Path, storage_options: Any = None) -> None:
+        wrapped = [each for each in self.optimizers if isinstance(each, DecentralizedOptimizer)]
+        checkpoint = checkpoint | {RUN: own_run(wrapped)}
         super().save_checkpoint(checkpoint, filepath, storage_options)
         self._just_saved = (checkpoint, filepath, storage_options)
         if not self.is_global_zero and "optimizer_states" in checkpoint:
@@ -254,29 +259,35 @@ class DecentralizedStrategy(DDPStrategy):
     def _is_keeper(self, folder: str) -> bool:
         """Return whether this rank is the first of those that see the same folder. Collective."""
         ranks = dpsgd.init().without_timeout()
-        if not all(ranks.gather(folder in self._is_keeper_of, "saving a checkpoint")):  # a name may hold the time
-            self._is_keeper_of[folder] = self.is_global_zero
+        if not all(ranks.gather(folder in self.is_keeper_of, "saving a checkpoint")):  # a name may hold the time
+            self.is_keeper_of[folder] = self.is_global_zero
             try:
                 if self.world_size > 1 and "://" not in folder:  # all hosts see the same remote storage
                     path = Path(os.path.expanduser(folder))  # as Lightning does
-                    self._is_keeper_of[folder] = Disks.find(path, ranks).is_keeper
+                    self.is_keeper_of[folder] = Disks.find(path, ranks).is_keeper
                     warn_if_lost_at_requeue(path, ranks)
             except RecipeError as error:
                 if self.is_global_zero:
                     log.warning("%s. Only the disk of rank 0 gets the model", error)
-        return self._is_keeper_of[folder]
+        return self.is_keeper_of[folder]
 
     def remove_checkpoint(self, filepath: str | Path) -> None:
         super().remove_checkpoint(filepath)
         if not self.is_global_zero:
             self.checkpoint_io.remove_checkpoint(self._own_file(filepath))
-            if self._is_keeper_of.get(os.path.dirname(filepath)):
+            if self.is_keeper_of.get(os.path.dirname(filepath)):
                 self.checkpoint_io.remove_checkpoint(filepath)
 
     def setup_environment(self) -> None:
         super().setup_environment()
         assert self.lightning_module is not None
-        connector = self.lightning_module.trainer._checkpoint_connector
+        trainer = self.lightning_module.trainer
+        if self.world_size > 1:
+            lightning_names.choose_versions(trainer.loggers, dpsgd.init().without_timeout())
+            for callback in trainer.checkpoint_callbacks:
+                if hasattr(callback, "_monitor_candidates"):  # a ModelCheckpoint
+                    lightning_names.adapt(callback)
+        connector = trainer._checkpoint_connector
         vars(connector)["resume_start"] = functools.partial(self._resume_together, connector)
 
     def _resume_together(self, connector: Any, path: str | Path | None = None, *args: Any, **kwargs: Any) -> None:
@@ -301,23 +312,19 @@ class DecentralizedStrategy(DDPStrategy):
         ranks = dpsgd.init().without_timeout()
         try:
             checkpoint = load(path)
-            own = [disks.Held(os.path.expanduser(path), checkpoint.get("global_step", 0), is_whole=True)]
+            own = [Held(0, Path(path).expanduser(), checkpoint.get("global_step", 0), checkpoint.get(RUN, ""))]
         except FileNotFoundError:  # another disk may have it
             own = []
-        held = ranks.gather(own, disks.WHAT)
-        if self.lightning_module.trainer.state.fn != "fit":  # the best is not the newest
-            first: list[disks.Held] = next(filter(None, held), [])
-            held = [of_rank if of_rank and of_rank[0].step == first[0].step else [] for of_rank in held]
-        found = disks.newest(held, ranks)
-        if found is None:
+        chosen = disks.newest(own, ranks, is_evaluated=self.lightning_module.trainer.state.fn != "fit")
+        if chosen is None:
             return load(path)  # which raises Lightning's own error
-        source, chosen = found
         has_it = any(each.step == chosen.step for each in own)
-        is_link = ranks.rank == source and os.path.islink(chosen.path)
-        target = ranks.broadcast(os.readlink(chosen.path) if is_link else "", source)
-        if target and not has_it:  # this disk lacks the link last.ckpt, and this rank's file is named after its target
-            self._resumed_from = os.path.join(os.path.dirname(path), target)
-        with disks.copied(Path(chosen.path), source, has_it, ranks) as copy:
+        # This rank's own file is named after the target of the link last.ckpt, which this disk may lack
+        is_link = ranks.rank == chosen.disk and chosen.path.is_symlink()
+        name = ranks.broadcast(os.readlink(chosen.path) if is_link else chosen.path.name, chosen.disk)
+        if not has_it:
+            self._resumed_from = os.path.join(os.path.dirname(path), name)
+        with disks.copied(chosen.path, chosen.disk, has_it, ranks) as copy:
             return load(copy) if copy else checkpoint
 
     def load_optimizer_state_dict(self, checkpoint: Mapping[str, Any]) -> None:
@@ -325,13 +332,14 @@ class DecentralizedStrategy(DDPStrategy):
         super().load_optimizer_state_dict(checkpoint)
         states = None
         if not self.is_global_zero and self._resumed_from is not None:
+            path = self._resumed_from
+            if os.path.islink(path):  # last.ckpt may be a link
+                path = os.path.realpath(path)
             with suppress(FileNotFoundError):  # saved by fewer learners, or on another disk
-                states = self.checkpoint_io.load_checkpoint(self._own_file(self._resumed_from))["optimizer_states"]
+                states = self.checkpoint_io.load_checkpoint(self._own_file(path))["optimizer_states"]
         load_own(self.mean.optimizers, states, dpsgd.init().without_timeout())
 
     def _own_file(self, path: str | Path) -> str:
-        if os.path.islink(path):  # last.ckpt may be a link
-            path = os.path.realpath(path)
         return os.path.join(os.path.dirname(path), f"learner_{self.global_rank}", os.path.basename(path))
 
 

@@ -1,6 +1,6 @@
 """Resume each learner from its own optimizer state, which frameworks do not save: they write only learner 0's."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from horovod_dpsgd import upgrade
@@ -8,6 +8,16 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED, LearnerName
 from horovod_dpsgd.script.warnings import log
+
+
+def run_of(state: Mapping[str, Any]) -> str:
+    """Return the name of the run that has saved an optimizer's state. A plain or an older state has none: ""."""
+    return str(state.get(DECENTRALIZED, {}).get("progress", {}).get("run", ""))
+
+
+def own_run(optimizers: Sequence[DecentralizedOptimizer]) -> str:
+    """Return the name that the checkpoints of these optimizers have, or "" if there are none."""
+    return str(optimizers[0].participant.state_sync.progress.run or "") if optimizers else ""
 
 
 def needs_own(optimizers: Sequence[DecentralizedOptimizer], rank: int) -> bool:
@@ -35,8 +45,9 @@ def load_own(
         state_sync = optimizer.participant.state_sync
         loaded = state_sync.loaded
         saved = state.get(DECENTRALIZED, {})
-        # A file of another step is left from an earlier checkpoint of the same name
+        # A file of another step or run is left from an earlier checkpoint of the same name
         is_own = state_sync.saver_of(saved) == loaded.name and saved["step"] == loaded.step
+        is_own = is_own and run_of(state) in ("", own_run([optimizer]))
         answer = (is_own or loaded.saved_by == loaded.name, loaded.saved_by)
         has_own, saved_by = zip(*(ranks.gather(answer, "resuming") if ranks else [answer]), strict=True)
         if not all(has_own):

@@ -1,8 +1,6 @@
 """Trainer's checkpoints in a fixed group whose hosts may have a disk each."""
 
-import json
 import os
-import re
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -10,7 +8,7 @@ from pathlib import Path
 from torch import Tensor, nn
 from transformers import PreTrainedModel, TrainingArguments
 
-from horovod_dpsgd.integrations.disks import OF_ONE_RANK, Held
+from horovod_dpsgd.integrations.listing import RUN_FILE, TRAINER_NAME, held_by_trainer, held_in
 from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.parameters import checksum
@@ -18,9 +16,9 @@ from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
 from horovod_dpsgd.script.state.frozen_weights import is_plain
 from horovod_dpsgd.script.state.state_sync import learnt
+from horovod_dpsgd.system.checkpoint_choice import Held
+from horovod_dpsgd.system.files import write_whole
 
-NAME = re.compile(r"checkpoint-(\d+)")
-STATE = "trainer_state.json"  # Trainer writes it last
 LOADING_BEST = "loading the best model"
 
 
@@ -29,17 +27,17 @@ def held_for(resume_from_checkpoint: str | Path | bool | None, arguments: Traini
     if not resume_from_checkpoint:
         return []
     if resume_from_checkpoint is True:
-        folders = [path for path in Path(arguments.output_dir or "").glob("*") if NAME.fullmatch(path.name)]
+        paths = sorted(Path(arguments.output_dir or "").glob("*"))
+        folders = [path for path in paths if TRAINER_NAME.fullmatch(path.name)]
     else:
         folders = [Path(resume_from_checkpoint)]
-    return [Held(str(folder), _step_of(folder), (folder / STATE).exists()) for folder in folders if folder.is_dir()]
+    return [held_by_trainer(folder) for folder in folders if folder.is_dir()]
 
 
-def _step_of(folder: Path) -> int:
-    match = NAME.fullmatch(folder.name)
-    if match:
-        return int(match[1])
-    return int(json.loads((folder / STATE).read_text())["global_step"]) if (folder / STATE).exists() else 0
+def write_run(folder: Path, run: str) -> None:
+    """Name the run in a checkpoint that will have no optimizer's state."""
+    folder.mkdir(parents=True, exist_ok=True)
+    write_whole(folder / RUN_FILE, run)
 
 
 class OutputFolder:
@@ -95,9 +93,12 @@ def _saving_beyond_rank_0() -> Iterator[None]:
         yield
 
 
-def has_model(folder: str | None) -> bool:
-    """Return whether a checkpoint on this disk has more than the files of single ranks."""
-    return folder is not None and not all(OF_ONE_RANK.fullmatch(path.name) for path in Path(folder).glob("*"))
+def has_model(folder: str | None, run: str) -> bool:
+    """Return whether this disk has the model of a checkpoint, and not that of another run under the same name."""
+    if folder is None:
+        return False
+    held = held_in(Path(folder))
+    return held.is_intact and held.run in ("", run)
 
 
 @contextmanager

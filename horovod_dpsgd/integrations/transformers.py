@@ -31,7 +31,9 @@ from horovod_dpsgd.integrations import process_group, trainer_disks, warn_if_old
 from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator, callers
 from horovod_dpsgd.integrations.disks import newest_folder
 from horovod_dpsgd.integrations.elastic.trainer import ElasticTrainer
+from horovod_dpsgd.integrations.listing import held_in
 from horovod_dpsgd.integrations.mean import Mean
+from horovod_dpsgd.integrations.resuming import own_run
 from horovod_dpsgd.integrations.token_weights import TokenWeights, were_counted_by_rank
 from horovod_dpsgd.job.elastic.learners import refuse
 from horovod_dpsgd.job.elastic.options import Options, ranks_per_learner
@@ -234,14 +236,15 @@ class _Decentralized(Trainer):
         if ranks is None:
             super()._load_best_model()
             return
-        have_it = ranks.gather(trainer_disks.has_model(self.state.best_model_checkpoint), trainer_disks.LOADING_BEST)
+        has_it = trainer_disks.has_model(self.state.best_model_checkpoint, own_run(self.accelerator.mean.optimizers))
+        have_it = ranks.gather(has_it, trainer_disks.LOADING_BEST)
         if any(have_it):
             with trainer_disks.sharing_changes(cast("torch.nn.Module", self.model), have_it.index(True), ranks):
-                if have_it[ranks.rank]:
+                if has_it:
                     super()._load_best_model()
         else:
             super()._load_best_model()  # which warns
-        if self.args.should_save and self.args.save_total_limit == 1 and not have_it[ranks.rank]:
+        if self.args.should_save and self.args.save_total_limit == 1 and not has_it:
             self.state.best_model_checkpoint = None  # or Trainer would delete all others on this disk, and then fail
 
     def evaluate(self, *args: Any, **kwargs: Any) -> dict[str, float]:
@@ -273,6 +276,9 @@ class _Decentralized(Trainer):
         self.args.push_to_hub = pushes and not is_local  # one learner's weights are not the model
         try:
             with self.accelerator.mean.saving(is_local), self._output_folder.saving(self.args):
+                if self.args.save_only_model and self.args.should_save and not processes.is_elastic():
+                    folder = Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
+                    trainer_disks.write_run(folder, own_run(self.accelerator.mean.optimizers))
                 super()._save_checkpoint(model, trial)
         finally:
             self.args.push_to_hub = pushes
@@ -291,6 +297,8 @@ class _Decentralized(Trainer):
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
         if checkpoint is not None:
+            progress = self.accelerator.mean.optimizers[0].participant.state_sync.progress
+            progress.run = int(held_in(Path(checkpoint)).run or progress.run)  # it may have no optimizer's state
             self.accelerator.load_own(checkpoint, _fixed_group())
             self._token_weights.load(Path(checkpoint), self.args.process_index, self._train_batch_size)
             if were_counted_by_rank(Path(checkpoint)) and not processes.is_elastic():

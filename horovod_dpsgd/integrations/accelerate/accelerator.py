@@ -21,16 +21,16 @@ from horovod_dpsgd.algorithms.adaptable import is_of_pytorch
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.integrations import process_group, warn_if_older
 from horovod_dpsgd.integrations.accelerate import callers, unprepared
-from horovod_dpsgd.integrations.accelerate.folders import newest_of
+from horovod_dpsgd.integrations.accelerate.folders import delete_surplus, newest_numbered, newest_of
 from horovod_dpsgd.integrations.accelerate.prepared_model import Use, without_wrapper
 from horovod_dpsgd.integrations.accelerate.prepared_optimizer import PreparedOptimizer
 from horovod_dpsgd.integrations.accelerate.saves import Saves
 from horovod_dpsgd.integrations.accelerate.shared_models import SharedModels
 from horovod_dpsgd.integrations.elastic.accelerate import TrainingLoader, isolate, should_log
 from horovod_dpsgd.integrations.elastic.handover import register_checkpointed
-from horovod_dpsgd.integrations.elastic.saving import load_locally, numbered_folders, save_state_atomically
+from horovod_dpsgd.integrations.elastic.saving import load_locally, save_state_atomically
 from horovod_dpsgd.integrations.mean import Mean
-from horovod_dpsgd.integrations.resuming import load_own, needs_own
+from horovod_dpsgd.integrations.resuming import load_own, needs_own, own_run
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script import choice, schedule_free
@@ -206,6 +206,7 @@ class DecentralizedAccelerator(Accelerator):
         optimizer.load_state_dict(optimizer.state_dict())  # moves its state to the device of the model
         choice.of_frameworks.update(models)
         wrapped = DecentralizedOptimizer(optimizer, model, **self.options)
+        wrapped.participant.state_sync.name_run()
         wrapped.participant.usage.averaged_by = self._saves.averaged_by
         wrapped.participant.checks.partners.has_named_rates = self.scaler is not None  # overflows differ
         self._shared.follow(wrapped.participant, models)
@@ -290,13 +291,20 @@ class DecentralizedAccelerator(Accelerator):
         save = super().save_state
         if self._is_elastic:
             return save_state_atomically(self, output_dir, lambda folder: save(folder, *args, **kwargs))
+        folder = self._save_in_fixed_group(partial(save, output_dir, *args, **kwargs))
+        project = self.project_configuration
+        if project.automatic_checkpoint_naming and project.total_limit is not None and not self.is_main_process:
+            delete_surplus(Path(folder), project.total_limit, own_run(self.mean.optimizers))
+        return folder
+
+    def _save_in_fixed_group(self, save: Callable[[], Any]) -> Any:
         if self._saves.needs_mean("save_state()"):
             with self.mean.off(), self.mean.saving(self.mean.has_local_checkpoints):
-                folder = save(output_dir, *args, **kwargs)
+                folder = save()
                 self.save_own(folder)
             return folder
         with self._saves.without_mean("save_state()"):
-            folder = save(output_dir, *args, **kwargs)
+            folder = save()
             if self._shared.is_one_learner and any(map(ddp.ignored, self._models)):  # so its ranks differ
                 self._write_own(folder)
             elif self.is_main_process:  # the others must not resume from an earlier checkpoint in this folder
@@ -308,9 +316,6 @@ class DecentralizedAccelerator(Accelerator):
 
     def load_state(self, input_dir: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Resume exactly; with another number of learners, start from the saved mean. Collective."""
-        if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
-            saved = numbered_folders(Path(self.project_dir, "checkpoints"), "checkpoint_")
-            input_dir = str(saved[max(saved)]) if saved else None  # accelerate would also take an unfinished one
         if input_dir is not None and is_half_moved(Path(input_dir)):
             raise DataError(f"{input_dir} is incomplete: its save has not finished. Load an earlier checkpoint")
         training = [each for each in self.mean.optimizers if schedule_free.is_training(each.optimizer)]
@@ -318,7 +323,11 @@ class DecentralizedAccelerator(Accelerator):
         hook = self.register_load_state_pre_hook(lambda _models, folder: folders.append(folder))
         job = self._shared.job
         ranks = job.without_timeout() if self._saves.is_called_by_all(job, "load_state()") else None
-        with newest_of(input_dir, ranks) as newest:
+        if input_dir is None and self.project_configuration.automatic_checkpoint_naming:
+            found = newest_numbered(Path(self.project_dir, "checkpoints"), ranks)
+        else:
+            found = newest_of(input_dir, ranks)
+        with found as newest:
             super().load_state(newest or input_dir, *args, **kwargs)
             hook.remove()
             self.load_own(folders[0], ranks)

@@ -5,27 +5,26 @@ renamed, as with gcsfuse, `.NAME.incomplete` marks an unfinished one.
 """
 
 import glob
-import json
 import logging
-import re
 import shutil
+import socket
 import uuid
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from horovod_dpsgd.integrations.listing import TRAINER_NAME, held_by_trainer
 from horovod_dpsgd.job.elastic.learners import connect
 from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once
 from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system import retention
+from horovod_dpsgd.system.checkpoint_choice import NoneIntact, choose
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sync
 
 log = logging.getLogger(__name__)
 
-TRAINER_STATE = "trainer_state.json"
 NOT_WRITTEN = (
     "this save_state() has written nothing to %s, because the main process did not make the same call. Learners are "
     "sure to meet only after each of optimizer.intervals() or optimizer.epochs(), so save there"
@@ -165,26 +164,27 @@ def _move(partial: Path, folder: Path) -> None:
     sync(move_folder(partial, folder))
 
 
-def trainer_state(folder: Path) -> dict[str, Any] | None:
-    """Return the state in a checkpoint of Trainer, or None if it is incomplete: Trainer writes that file last."""
-    with suppress(FileNotFoundError, json.JSONDecodeError):
-        return dict(json.loads((folder / TRAINER_STATE).read_text()))
-    return None
-
-
 def complete_checkpoint(wanted: Any, args: Any) -> Any:
     """Resolve Trainer's `resume_from_checkpoint`. If that checkpoint is incomplete, return the newest complete one.
 
-    A learner may start while the job writes or deletes a checkpoint, or after all have died in writing one.
+    A learner may start while the job writes or deletes a checkpoint, or after all have died in writing one. Raises
+    DataError if it has to choose among those of different runs.
     """
     output_dir = Path(args.output_dir)
     saved = list(numbered_folders(output_dir, "checkpoint-").values())
     if not (wanted and saved):
         return wanted
-    folder = saved[-1] if wanted is True else Path(wanted)
-    is_of_run = folder.parent.resolve() == output_dir.resolve() and re.fullmatch(r"checkpoint-\d+", folder.name)
-    if trainer_state(folder) or not is_of_run or not (folder.exists() or args.save_total_limit):
-        return str(folder)
-    complete = next((str(path) for path in reversed(saved) if trainer_state(path)), None)
-    log.warning("%s is incomplete or missing: this learner starts from %s", folder, complete or "the beginning")
+    if wanted is not True:
+        folder = Path(wanted)
+        is_of_run = folder.parent.resolve() == output_dir.resolve() and TRAINER_NAME.fullmatch(folder.name)
+        if not is_of_run or not (folder.exists() or args.save_total_limit) or held_by_trainer(folder).is_intact:
+            return str(folder)
+    try:
+        chosen = choose(map(held_by_trainer, saved), [socket.gethostname()])
+    except NoneIntact:  # the job is writing its first one, or has died in that
+        chosen = None
+    complete = str(chosen.first.path) if chosen else None
+    asked = str(saved[-1] if wanted is True else wanted)
+    if complete != asked:
+        log.warning("%s is incomplete or missing: this learner starts from %s", asked, complete or "the beginning")
     return complete

@@ -16,13 +16,12 @@ from transformers.trainer_callback import ExportableState
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.integrations.elastic.callbacks import ElasticCallbackHandler
 from horovod_dpsgd.integrations.elastic.saving import (
-    TRAINER_STATE,
     complete_checkpoint,
     note_checkpoint,
     numbered_folders,
     save_locally,
-    trainer_state,
 )
+from horovod_dpsgd.integrations.listing import TRAINER_STATE, trainer_state
 from horovod_dpsgd.integrations.token_weights import TokenWeights
 from horovod_dpsgd.job.signals import DeferredSignals
 from horovod_dpsgd.script.checkpoints.checkpoint import write_once

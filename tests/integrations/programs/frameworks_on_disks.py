@@ -3,8 +3,6 @@
 A rank's working directory stands for its host's disk.
 """
 
-import contextlib
-import io
 import logging
 import os
 import shutil
@@ -21,6 +19,7 @@ from torch import nn
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.system.checkpoint_choice import MixedRuns
 from horovod_dpsgd.training.storage.checkpoints import script_checkpoint
 
 torch.manual_seed(0)
@@ -65,12 +64,30 @@ def check_moves(train):
     assert first == 2 and torch.equal(weights, uninterrupted) and not any("disk" in line for line in said)
     move_to("moves", "cb")  # the first host is out
     assert train(6, True)[0] == 4
-    check_warning("of step 4", "(rank 0) has none")
+    check_warning("of step 4", "(rank 0) has no checkpoint")
     move_to("moves", "ab")  # and returns
     assert train(8, True)[0] == 6
     check_warning("of step 6", "(rank 0) has step 4")
     move_to("moves", "ba")
     assert train(10, True)[0] == 8
+    check_old_experiment(train)
+
+
+def contents() -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in Path().rglob("*") if path.is_file()}
+
+
+def check_old_experiment(train: Callable[..., Any], run: str = "added") -> None:
+    """An added host has the checkpoints of a longer run under the same names."""
+    move_to(run, "cd")
+    train(4, False)
+    move_to(run, "ab")
+    train(2, False)
+    move_to(run, "ac")
+    before = contents()
+    with pytest.raises(MixedRuns, match=r"has step 2; .* has step 4"):
+        train(6, True)
+    assert contents() == before
 
 
 def resumes_exactly_from_copies(train: Callable[..., tuple[int, torch.Tensor]]) -> bool:
@@ -138,14 +155,14 @@ def check_trainer():
         check_moves(lambda steps, resumes: train(steps, resumes, Pretrained(), callbacks=[SavesOnce()]))
         assert resumes_exactly_from_copies(train)
         for places, step, learners in ((["out"], 2, 2), (["../a/out", "../b/out"], 4, 2), (["out"], 4, 1)):
-            with contextlib.redirect_stderr(io.StringIO()) as warning:  # export counts each learner once
-                assert len(script_checkpoint.find(list(map(Path, places)), step, None).files) == learners
-            assert ("only 1 of 2 ranks" in warning.getvalue()) == (learners == 1)
-        move_to("another run", "aa")
-        train(4, False, kind=decentralized(Trainer, rescale_updates=False, topology="ring"))
-        with contextlib.redirect_stderr(io.StringIO()) as warning:
-            files = script_checkpoint.find([top / "copied/a/out", Path("out")], None, None).files
-        assert len({path.parent for path in files}) == 1 and "of another run" in warning.getvalue()
+            found = script_checkpoint.find(list(map(Path, places)), step, None)
+            assert len(found.files) == learners, "export counts each learner once"
+            assert found.lacking == ("1 of its 2 ranks" if learners == 1 else "")
+        with pytest.raises(MixedRuns, match="uncopied"):
+            script_checkpoint.find([top / "copied/a/out", top / "uncopied/b/out"], None, None)
+        check_old_experiment(partial(train, save_only_model=True), "only models")
+        move_to("only models", "ab")
+        assert [train(steps, True, save_only_model=True)[0] for steps in (4, 6)] == [2, 4], "it stays one run"
         for is_chosen in (False, True):
             move_to(f"models-{is_chosen}", "ab")
             save = (lambda trainer: trainer.save_model("elsewhere")) if is_chosen else save_models
@@ -160,7 +177,7 @@ def check_trainer():
     move_to("parts", "ab")
     assert torch.equal(train(4, "out/checkpoint-2")[1], train(4, False)[1])
     move_to("parts", "cb")
-    with pytest.raises(DataError, match="only a part of step 4"):
+    with pytest.raises(DataError, match=r"has step 4\. A disk may have only the files of single ranks"):
         train(6, True)
     move_to("parts", "ca")
     assert train(6, os.path.isdir("out") and get_last_checkpoint("out"))[0] == 4
@@ -246,13 +263,13 @@ def check_accelerate():
 
     from horovod_dpsgd.integrations.accelerate import DecentralizedAccelerator
 
-    def train(steps, resumes, on_each_node=True, saved="latest"):
-        project = ProjectConfiguration(save_on_each_node=on_each_node)
+    def train(steps, resumes, on_each_node=True, saved="latest", **naming):
+        project = ProjectConfiguration(save_on_each_node=on_each_node, **naming)
         accelerator = DecentralizedAccelerator(cpu=True, project_config=project, rescale_updates=False)
         net = Net()
         model, optimizer = accelerator.prepare(net, torch.optim.Adam(net.parameters(), 0.1))
         if resumes:
-            accelerator.load_state("latest")
+            accelerator.load_state(None if naming else "latest")
         first = optimizer.steps_taken
         for step in range(first, steps):
             x = INPUTS[step + ranks.rank]
@@ -270,10 +287,19 @@ def check_accelerate():
     move_to("parts", "ab")
     assert torch.equal(train(4, True, on_each_node=False)[1], train(4, False, on_each_node=False)[1])
     move_to("parts", "cb")
-    with pytest.raises(DataError, match="only a part of step 4"):
+    with pytest.raises(DataError, match=r"has step 4\. A disk may have only the files of single ranks"):
         train(6, True, on_each_node=False)
     move_to("parts", "ca")
     assert train(6, True, on_each_node=False)[0] == 4
+
+    move_to("limit", "ab")
+    numbered = {"project_dir": ".", "automatic_checkpoint_naming": True, "total_limit": 2}
+    for number in range(4):
+        assert train(number + 1, number > 0, on_each_node=False, iteration=number, **numbered)[0] == number
+    assert sorted(os.listdir("checkpoints")) == ["checkpoint_2", "checkpoint_3"]
+    move_to("limit", "cb")
+    train(1, False, on_each_node=False, iteration=4, **numbered)
+    assert len(os.listdir("checkpoints")) == (1, 3)[ranks.rank], "those of another run stay"
 
     move_to("each its own", "aa")
     for steps in (2, 4):
@@ -301,6 +327,7 @@ def check_accelerate():
 def check_lightning():
     import lightning
     from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.loggers import CSVLogger
 
     from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
 
@@ -313,6 +340,7 @@ def check_lightning():
             self.first = self.global_step
 
         def training_step(self, x):
+            self.log("rank", float(ranks.rank))
             return self.net(x, x[:, :1])["loss"]
 
         test_step = training_step
@@ -322,10 +350,10 @@ def check_lightning():
 
     loader = torch.utils.data.DataLoader(INPUTS, 4)
 
-    def make(steps, save_last=True, **options):
+    def make(steps, save_last=True, filename=None, **options):
         quiet = {"logger": False, "enable_progress_bar": False, "enable_model_summary": False}
         strategy = DecentralizedStrategy(rescale_updates=False, **options)
-        saver = ModelCheckpoint(save_last=save_last)
+        saver = ModelCheckpoint(filename=filename, save_last=save_last)
         saver.dirpath = "/proc/self/cwd/out"  # all ranks use rank 0's absolute path, and would resolve this one
         return lightning.Trainer(accelerator="cpu", strategy=strategy, max_epochs=steps // 2, callbacks=saver, **quiet)
 
@@ -343,10 +371,27 @@ def check_lightning():
     move_to("unlinked", "ab")
     _, uninterrupted = train(4, False)
     move_to("linked", "ab")
-    train(2, False, save_last="link")
-    assert Path("out/last.ckpt").is_symlink() == (ranks.rank == 0)
-    first, weights = train(4, True, save_last="link")
+    linked = partial(train, save_last="link", filename="{step}-{rank}")
+    linked(2, False)
+    assert os.readlink("out/last.ckpt") == "step=2-rank=0.0.ckpt"
+    if ranks.rank == 1:
+        os.unlink("out/last.ckpt")  # up to 0.13.0 only rank 0 made the link
+    first, weights = linked(4, True)
     assert first == 2 and torch.equal(weights, uninterrupted)
+    move_to("linked", "cb")
+    assert linked(6, True)[0] == 4
+
+    move_to("next run", "ab")
+    train(2, False)
+    os.makedirs("logs/lightning_logs/version_0")
+    move_to("next run", "cb")
+    before = contents()
+    trainer = make(2)
+    trainer.logger = CSVLogger("logs")
+    trainer.fit(Module(), loader)
+    assert contents().items() >= before.items() and Path("out/last-v1.ckpt").exists()
+    assert trainer.logger.version == 1
+
     move_to("best", "ab")
     trainer = make(2)
     trained = Module()
