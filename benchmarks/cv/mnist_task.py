@@ -70,7 +70,7 @@ class MnistTask(Task):
             self.heldout = _random_digits(10_000)
         else:
             source = mnist.find_mnist(recipe.data_dir, allow_download=may_fetch)
-            self.data = "5,000 digits of MNIST" if source.reduced else "MNIST"
+            self.data = "MNIST"
             self.train, self.heldout = mnist.load_mnist(source)
         self.samples = len(self.train.labels)
         self.heldout_samples = len(self.heldout.labels)

@@ -210,7 +210,7 @@ def find_mnist(data_dir: Path | None, may_fetch: bool, search: Search) -> DataSe
 
     state = fingerprint(sorted(path for path in source.path.iterdir() if path.is_file()))
     train, heldout = (Source((state, part), partial(read, part)) for part in (0, 1))
-    return DataSetFiles("5,000 digits of MNIST" if source.reduced else "MNIST", train, heldout)
+    return DataSetFiles("MNIST", train, heldout)
 
 
 # ---- folders of images ----
