@@ -28,6 +28,7 @@ from types import FrameType
 from horovod_dpsgd.elastic import hostfile, ssh
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.system import launching
+from horovod_dpsgd.terminal import progress
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
 
 # Statuses
@@ -121,7 +122,7 @@ def fill(command: Sequence[str], hosts: Sequence[tuple[str, int]], sizes: Sequen
 
 
 def say(line: str) -> None:
-    print(f"horovod_dpsgd.restart: {line}", file=sys.stderr, flush=True)
+    progress.say(f"horovod_dpsgd.restart: {line}")
 
 
 def _is_reachable(host: str, check: str | None) -> bool:

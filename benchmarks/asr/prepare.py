@@ -26,7 +26,7 @@ from horovod_dpsgd.errors import DataError, RecipeError, UserError
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error
 from horovod_dpsgd.terminal.installed import remedy
-from horovod_dpsgd.terminal.progress import bar, say
+from horovod_dpsgd.terminal.progress import bar, say, show
 
 Parts = dict[str, list[RecordedUtterance]]
 
@@ -163,7 +163,7 @@ def main() -> None:
         if error.name not in ("kaldiio", "soundfile", "pocketsphinx", "torchaudio"):
             raise
         raise UserError(f"{error.name} is not installed: {remedy('train', 'asr')}") from error
-    print(summary(manifest, args.output))
+    show(summary(manifest, args.output))
 
 
 if __name__ == "__main__":

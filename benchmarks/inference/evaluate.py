@@ -21,7 +21,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.terminal.command_line import exit_on_user_error
-from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.terminal.progress import say, show
 
 if TYPE_CHECKING:
     from benchmarks.common.trained_model import Evaluation, TrainedModel
@@ -75,11 +75,11 @@ def _report(model: TrainedModel, evaluation: Evaluation, args: argparse.Namespac
     figures = evaluation.figures
     counts = evaluation.confusion
     groups = figures.get("groups") or {}
-    print(f"model: {model.saved.origin}\ndata: {evaluation.data}")
+    show(f"model: {model.saved.origin}\ndata: {evaluation.data}")
     classes = {name: group for name, group in groups.items() if group.get("samples")}
     if classes:
-        print(_table(classes))
-    print(f"loss {figures['loss']:.4f}, {evaluation.summary}", flush=True)
+        show(_table(classes))
+    show(f"loss {figures['loss']:.4f}, {evaluation.summary}")
     if evaluation.trained_on:
         say(f"warning: {evaluation.trained_on:,} of these samples are training samples of the run, or copies of them")
     is_table = args.output and args.output.suffix.lower() == ".csv"
@@ -114,7 +114,7 @@ def _table(classes: dict[str, dict[str, Any]]) -> str:
     for name in names:
         row = classes[name]
         lines.append(f"{name:{width}} {row['samples']:8,} {row['loss']:8.4f} {100 - row['error_percent']:9.2f}")
-    return output.printable("\n".join(lines))
+    return "\n".join(lines)
 
 
 if __name__ == "__main__":

@@ -1,10 +1,9 @@
-"""Write results to the terminal, and row by row to JSON and CSV files."""
+"""Write results row by row to JSON and CSV files."""
 
 import csv
 import json
 import os
 import re
-import sys
 import tempfile
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -18,7 +17,6 @@ from horovod_dpsgd.system.files import atomic_file, json_numbers
 from horovod_dpsgd.system.text_files import spreadsheet_text
 
 FORMATS = (".json", ".jsonl", ".csv")
-CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 RUN_FILES = ("result.json", "metrics.jsonl")
 OF_EVALUATE = re.compile(
     rb'{"run": ".*", "step": |group,(samples,)?loss,|name,reference,hypothesis,normalized_reference,'
@@ -60,12 +58,6 @@ def _is_earlier_output(path: Path) -> bool:
     with path.open("rb") as file:
         beginning = file.read(4096)
     return not beginning or bool(OF_EVALUATE.match(beginning)) or holds_predictions(path)
-
-
-def printable(text: str) -> str:
-    """Escape control characters, which a terminal would obey, and what its encoding lacks."""
-    encoding = sys.stdout.encoding or "utf-8"
-    return CONTROL.sub(lambda match: ascii(match[0])[1:-1], text).encode(encoding, "backslashreplace").decode(encoding)
 
 
 def write_rows(path: Path, rows: Iterable[Mapping[str, Any]]) -> None:

@@ -18,6 +18,7 @@ import signal
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -28,7 +29,7 @@ from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.system.processes import environment_local_rank, environment_size
 from horovod_dpsgd.terminal import installed
 from horovod_dpsgd.terminal.command_line import amount, count, count_from_zero, exit_on_user_error
-from horovod_dpsgd.terminal.progress import bar, say
+from horovod_dpsgd.terminal.progress import bar, say, show
 
 if TYPE_CHECKING:
     from benchmarks.common.trained_model import Prediction
@@ -75,7 +76,7 @@ def _predict(args: argparse.Namespace) -> None:
         option = "prompt" if name == "prompts" else name.replace("_", "-")
         raise UserError(f"--{option} does not apply to a model of task {model.recipe.task}")
     devices.choose(model, args.device)
-    stream = (lambda _text: None) if args.output else _show
+    stream = (lambda _text: None) if args.output else partial(show, end="")
     request = Request(args.paths, options.pop("prompts", ()), stream, tally.skip, args.output, args.column, **options)
     # On a screen the results themselves show the progress
     predictions = tally.counted(model.predict(request), has_bar=bool(args.output) or not sys.stdout.isatty())
@@ -86,10 +87,6 @@ def _predict(args: argparse.Namespace) -> None:
             stream(f"{prediction.line}\n")
     if args.output or tally.skipped:
         say(f"{tally.done:,} predicted, {tally.skipped:,} skipped" + (f" -> {args.output}" if args.output else ""))
-
-
-def _show(text: str) -> None:
-    print(output.printable(text), end="", flush=True)
 
 
 class Tally:

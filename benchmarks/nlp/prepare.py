@@ -15,6 +15,7 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks.nlp.language_task import LanguageTask  # noqa: E402
 from benchmarks.nlp.tasks import TASKS  # noqa: E402
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error  # noqa: E402
+from horovod_dpsgd.terminal.progress import show
 from horovod_dpsgd.training.config import recipe_file  # noqa: E402
 
 
@@ -31,7 +32,7 @@ def main() -> None:
     overrides["device"] = "cpu"  # tokenizing needs no GPU, whatever the recipe trains on
     recipe = recipe_file.load(args.recipe, HERE / "recipes", overrides)
     task = TASKS.get(recipe.task, LanguageTask)(recipe, True)  # LanguageTask refuses an unknown name
-    sys.stdout.write(f"{task.data}\n")
+    show(task.data)
 
 
 if __name__ == "__main__":

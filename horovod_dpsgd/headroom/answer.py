@@ -13,6 +13,7 @@ from horovod_dpsgd.headroom.jobs import ALGORITHMS
 from horovod_dpsgd.headroom.judgement import LAST, Outcome
 from horovod_dpsgd.headroom.search import Search, helps
 from horovod_dpsgd.system.files import write_json
+from horovod_dpsgd.terminal.progress import show
 
 HEADROOM = "headroom.json"
 NOTICEABLE = 0.02  # of the loss: smaller differences say little after so few steps
@@ -109,7 +110,7 @@ def give(search: Search) -> None:
         values |= {"verdict": verdict, "algorithms": rungs}
     file = values.pop("output") / HEADROOM
     write_json(file, values)
-    print(f"\n{_table(search)}", textwrap.fill(paragraph, 100), *runs.remarks(), f"Written: {file}", sep="\n\n")
+    show("\n\n".join([f"\n{_table(search)}", textwrap.fill(paragraph, 100), *runs.remarks(), f"Written: {file}"]))
 
 
 def _findings(search: Search) -> Findings:

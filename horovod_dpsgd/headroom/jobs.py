@@ -18,6 +18,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.headroom.judgement import Outcome
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.system.launching import environment, start
+from horovod_dpsgd.terminal import progress
 
 ALGORITHMS = ("ssgd", "dpsgd")
 PYTHON_LAUNCHERS = ("torchrun", "accelerate", "python", "deepspeed")  # launchers that start Python themselves
@@ -159,9 +160,9 @@ def last_lines(log: Path) -> str:
 
 def fail(status: int, log: Path, traceback: str | None = None) -> NoReturn:
     """Print the traceback of a failed run, or else the end of its output, and raise UserError."""
-    print(traceback or last_lines(log), file=sys.stderr, flush=True)
+    progress.say(traceback or last_lines(log))
     raise UserError(f"a run ended with status {status}; its whole output is in {log}")
 
 
 def say(line: str) -> None:
-    print(line, flush=True)
+    progress.show(line)

@@ -3,7 +3,6 @@
 python -m horovod_dpsgd.report runs/mnist-ssgd-... runs/mnist-dpsgd-... --figure curves.png --html comparison.html
 """
 
-import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -15,7 +14,7 @@ end_without("train", program="python -m horovod_dpsgd.report")
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import archive, runs, table
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error, give_up
-from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.terminal.progress import say, show
 from horovod_dpsgd.training.storage.run_log import INTERRUPTED, RESULT
 
 SLOW = 50  # runs
@@ -35,7 +34,8 @@ def main() -> None:
     if resources:
         comparison += f"\n\n{resources}"
     data = dict.fromkeys(f"data: {run.result['data']}" for run in loaded)
-    print(comparison, "", *data, *(run.note for run in loaded if run.shortfall), sep="\n", flush=True)
+    notes = [run.note for run in loaded if run.shortfall]
+    show("\n".join([comparison, "", *data, *notes]))
     try:
         _draw(loaded, arguments.figure, arguments.html)
     except OSError as error:
@@ -62,9 +62,9 @@ def _load(folders: Sequence[Path]) -> list[runs.Run]:
         _, reason = without[0]
         raise reason if len(without) == 1 else UserError(f"none of {len(without)} folders holds a finished run")
     if without:
-        print("skipped, without a finished run:", *(str(folder) for folder, _ in without), file=sys.stderr)
+        say("skipped, without a finished run: " + " ".join(str(folder) for folder, _ in without))
     if copies:
-        print("skipped, copies of other runs:", *(str(run.folder) for run in copies), file=sys.stderr)
+        say("skipped, copies of other runs: " + " ".join(str(run.folder) for run in copies))
     return loaded
 
 
@@ -83,13 +83,14 @@ def _draw(loaded: list[runs.Run], figure: Path | None, html: Path | None) -> Non
     if figure:
         from horovod_dpsgd.report import figures
 
-        print(*figures.save(figures.learning_curves(loaded), figure), sep="\n")
+        for path in figures.save(figures.learning_curves(loaded), figure):
+            show(str(path))
     if html:
         from horovod_dpsgd.report import page
 
         html.parent.mkdir(parents=True, exist_ok=True)
         html.write_text(page.render(loaded), encoding="utf-8")
-        print(html)
+        show(str(html))
 
 
 if __name__ == "__main__":

@@ -7,6 +7,7 @@ every line end, and no byte-order marks, not even those that `cat` leaves in the
 
 import codecs
 import gzip
+import re
 import zlib
 from collections.abc import Iterable, Iterator
 from functools import partial
@@ -28,6 +29,8 @@ PACKED = {  # the magic number of each format, and the program that unpacks it
     b"7z\xbc\xaf": "7z x",
 }
 UTF_8 = "utf-8"
+# A signed number as in -1, -3,7, +1.5e-3 or -5 %, or bare signs, which some tables have as labels
+PLAIN_NUMBER = re.compile(r" *([-+][.,]?\d[\d.,]*(e[-+]?\d+)? ?%?|[-+]+) *", re.ASCII | re.IGNORECASE)
 SHOWN = 20  # characters that an error message shows before bytes that are not text
 MARKS = {  # UTF-32 comes first: one of its marks begins like one of UTF-16's
     codecs.BOM_UTF32_LE: "utf-32-le",
@@ -109,6 +112,8 @@ def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
 
 def spreadsheet_text(text: str) -> str:
     """Return text for a cell of a CSV or TSV file, after an apostrophe if a spreadsheet would run it as a formula."""
+    if PLAIN_NUMBER.fullmatch(text):
+        return text
     is_formula = text.startswith(("\t", "\r")) or text.lstrip().startswith(("=", "+", "-", "@"))
     return f"'{text}" if is_formula else text
 

@@ -4,12 +4,16 @@ mpirun, horovodrun and Slurm forward a program's output line by line. A bar writ
 appear there until the end.
 
 Progress is shown every few seconds, even if there is none: a single step of the work may take minutes.
+
+Commands print through this module, which escapes control characters in the user's text. The streams themselves stay
+as they are, because the bars of tqdm and of other libraries need such characters.
 """
 
 from __future__ import annotations
 
 import functools
 import io
+import logging
 import math
 import sys
 import threading
@@ -17,6 +21,8 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, TextIO
+
+from horovod_dpsgd.errors import escaped
 
 if TYPE_CHECKING:
     from tqdm import tqdm
@@ -39,7 +45,7 @@ def bar(description: str, total: int | None = None, unit: str = "step", done: in
         leave: A full bar stays in the terminal.
     """
     make = _bar_class()
-    options = {"desc": description, "total": total, "unit": unit, "initial": done}
+    options = {"desc": escaped(description), "total": total, "unit": unit, "initial": done}
     lines = None if sys.stderr.isatty() else _WholeLines(sys.stderr)
     if lines is not None:  # only the thread writes. Closing adds a last line if the thread has written one
         shown = make(**options, mininterval=math.inf, delay=math.inf, leave=True, file=lines)
@@ -66,11 +72,26 @@ def aside(steps: tqdm, description: str, total: int | None = None, unit: str = "
 
 def say(line: str) -> None:
     """Print a line to stderr at once, above any bars."""
+    line = escaped(line)
     if _bars:
         _bars[-1][0].write(line, file=sys.stderr)
     else:
         print(line, file=sys.stderr)
     sys.stderr.flush()
+
+
+def show(text: str, end: str = "\n") -> None:
+    """Print a command's result to stdout at once. What the encoding lacks is escaped too, as stderr does by itself."""
+    encoding = sys.stdout.encoding or "utf-8"
+    printable = escaped(text).encode(encoding, "backslashreplace").decode(encoding)
+    print(printable, end=end, flush=True)
+
+
+class EscapingFormatter(logging.Formatter):
+    """Formats log records as `say` prints lines."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        return escaped(super().format(record))
 
 
 @functools.cache
@@ -86,7 +107,7 @@ def _bar_class() -> type[tqdm]:
 def _start_showing() -> None:
     """Start the thread that refreshes all bars."""
 
-    def show() -> None:
+    def refresh() -> None:
         while True:
             time.sleep(min(SHORT, SECONDS_BETWEEN_LINES))
             innermost = True
@@ -105,7 +126,7 @@ def _start_showing() -> None:
                             shown.delay = 0  # so that it also has a last line
                     innermost = False
 
-    threading.Thread(target=show, name="shows progress", daemon=True).start()
+    threading.Thread(target=refresh, name="shows progress", daemon=True).start()
 
 
 def _line(shown: tqdm) -> str:

@@ -10,7 +10,7 @@ import simulated_gpu
 from conftest import HUNG, REPOSITORY, find_program, python_with_pytorch, run, slow
 from support.inference_commands import evaluate
 
-from benchmarks.inference.output import printable
+from horovod_dpsgd.errors import escaped
 
 pytestmark = [pytest.mark.mpi, pytest.mark.skipif(bool(simulated_gpu.why_not()), reason=simulated_gpu.why_not() or "")]
 
@@ -237,7 +237,7 @@ def test_whisper_has_the_scores_of_cpus_and_transcribes(torchrun, loaded_python,
         assert on_gpus[key] == pytest.approx(on_cpu[key], rel=1e-4)
     command = [KERNELS, REPOSITORY / "benchmarks/inference/predict.py", tmp_path / "run", corpus / "cy/a.wav"]
     printed = run([loaded_python, *map(str, command), "--device=cuda"], HUNG, 0).stdout
-    assert printed.partition(": ")[2].strip() == printable(on_cpu["transcripts"][0]["hypothesis"])
+    assert printed.partition(": ")[2].strip() == escaped(on_cpu["transcripts"][0]["hypothesis"])
 
 
 @pytest.mark.parametrize(("device", "gpus"), [("cuda", "2"), ("cpu", "1")])

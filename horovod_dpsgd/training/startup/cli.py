@@ -24,7 +24,7 @@ from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.system.own_code import is_installed
 from horovod_dpsgd.system.processes import environment_local_rank, environment_local_size, environment_size, is_elastic
 from horovod_dpsgd.terminal.command_line import give_up
-from horovod_dpsgd.terminal.progress import bar
+from horovod_dpsgd.terminal.progress import EscapingFormatter, bar, show
 from horovod_dpsgd.training import messages
 from horovod_dpsgd.training.config import job_recipe
 from horovod_dpsgd.training.config.arguments import parser
@@ -179,17 +179,18 @@ def _train(trainer: Trainer) -> None:
     if result is None:
         learners = trainer.state.learners
         if learners.local_rank == learners.fixed_group.rank == 0:  # a host may leave an elastic job by itself
-            print(messages.interruption(trainer.state, trainer.outcome()), flush=True)
+            show(messages.interruption(trainer.state, trainer.outcome()))
         sys.exit(INTERRUPTED_STATUS)
     if trainer.coordinator.is_first:
-        print(messages.time_split(trainer.state, result))
-        print(messages.summary(trainer.task, result), flush=True)
+        show(messages.time_split(trainer.state, result))
+        show(messages.summary(trainer.task, result))
 
 
 def _configure_logging() -> None:
     handler = logging.StreamHandler()
     handler.addFilter(_should_log)
-    logging.basicConfig(format="%(message)s", level=logging.INFO, handlers=[handler])
+    handler.setFormatter(EscapingFormatter())
+    logging.basicConfig(level=logging.INFO, handlers=[handler])
 
 
 def _should_log(record: logging.LogRecord) -> bool:

@@ -2,9 +2,8 @@
 
 import sys
 
-import torch
-
 import horovod_dpsgd as dpsgd
+import torch
 
 
 class EveryOtherStep(dpsgd.Topology):

@@ -4,10 +4,9 @@ import functools
 from pathlib import Path
 
 import torch
+from horovod_dpsgd.training import Score, Task, main
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, random_split
-
-from horovod_dpsgd.training import Score, Task, main
 
 ROWS = torch.arange(7500.0).view(2500, 3).sin()
 torch.manual_seed(3)

@@ -1,5 +1,6 @@
-from torch import nn
 import config
+from torch import nn
+
 from models.config import WIDTH as OWN_WIDTH
 
 WIDTH = OWN_WIDTH + config.WIDTH

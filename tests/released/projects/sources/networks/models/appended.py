@@ -1,4 +1,5 @@
 import sys
+
 from torch import nn
 
 sys.path.append("settings")

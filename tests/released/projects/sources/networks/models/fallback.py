@@ -1,5 +1,5 @@
-from torch import nn
 import config
+from torch import nn
 
 try:
     from .growth import FACTOR

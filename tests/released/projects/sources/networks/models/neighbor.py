@@ -1,5 +1,5 @@
-from torch import nn
 from config import WIDTH
+from torch import nn
 
 
 def make(classes):

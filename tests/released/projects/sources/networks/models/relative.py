@@ -1,4 +1,5 @@
 from torch import nn
+
 from .config import WIDTH
 
 
