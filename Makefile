@@ -71,7 +71,8 @@ env:
 	    --torch-version '$(TORCH_VERSION)' --torch-index '$(TORCH_INDEX)'
 
 # One seed of results/first-comparison, and a part of results/comparison that needs no torchft
-MNIST = $(IN_VENV) horovodrun -np 8 python benchmarks/cv/train.py --recipe mnist-deep --seed 2
+MNIST = $(IN_VENV) horovodrun -np 8 python benchmarks/cv/train.py --recipe mnist-deep --seed 2 \
+    --set allow_divergence=true
 MNIST_RUNS = $(addprefix runs/demo/,ssgd dpsgd ssgd-clipped dpsgd-clipped)
 demo: env
 	rm -rf runs/demo/runs.jsonl $(MNIST_RUNS)

@@ -8,11 +8,11 @@
 
 With --hosts, the hosts are checked before every start. {hosts} becomes those that respond, and {np} the largest of
 --sizes that they have slots for. With too few slots they are checked again after --pause, which counts as a restart.
-A job is not restarted if it was asked to stop (status 143), if its first start failed on bad input (2; later that may
-mean that the killed job still holds its lock), or if its command does not exist (127). With --done FILE, such as
-runs/a/result.json, a job has succeeded only if the file exists: Open MPI's mpirun may exit with status 0 when a host is
-lost. SIGTERM, SIGINT, SIGUSR1 and SIGUSR2 are forwarded to the launcher, and so is SIGHUP, unless `nohup` ignores it.
-The exit status is that of the last start.
+A job is not restarted if it was asked to stop (status 143), if it has diverged (4), if its first start failed on bad
+input (2; later that may mean that the killed job still holds its lock), or if its command does not exist (127). With
+--done FILE, such as runs/a/result.json, a job has succeeded only if the file exists: Open MPI's mpirun may exit with
+status 0 when a host is lost. SIGTERM, SIGINT, SIGUSR1 and SIGUSR2 are forwarded to the launcher, and so is SIGHUP,
+unless `nohup` ignores it. The exit status is that of the last start.
 """
 
 import argparse
@@ -29,12 +29,13 @@ from horovod_dpsgd.elastic import hostfile, ssh
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.system import launching
 from horovod_dpsgd.terminal import progress
-from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
+from horovod_dpsgd.terminal.command_line import BAD_INPUT, DIVERGED, OneLineParser, amount, count, count_from_zero
 
 # Statuses
 INTERRUPTED = 143
 NOT_STARTED = 127
 LOST = 1
+FINAL = (INTERRUPTED, NOT_STARTED, DIVERGED)
 FORWARDED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 CHECK_SECONDS = 20.0
 
@@ -92,7 +93,7 @@ def main() -> int:
             say(f"{'restart ' + str(restarts) if restarts else 'start'}: {shlex.join(filled)}")
             began = time.monotonic()
             status = launcher.run(filled)
-            final = (INTERRUPTED, NOT_STARTED) if has_run else (INTERRUPTED, NOT_STARTED, BAD_INPUT)
+            final = FINAL if has_run else (*FINAL, BAD_INPUT)
             if status in final or launcher.told_to_end:
                 return status
             has_run = True

@@ -34,10 +34,10 @@ spec:
         onPodConditions:
           - type: DisruptionTarget
             status: "True"
-      - action: FailJob # wrong arguments
+      - action: FailJob # wrong arguments, or a run that has diverged
         onExitCodes:
           operator: In
-          values: [2]
+          values: [2, 4]
   successPolicy: # the job has ended, so a replacement that is still starting has nobody to join
     rules:
       - succeededCount: 1

@@ -54,7 +54,7 @@ while kill -0 "$learner" 2>/dev/null; do wait "$learner" || true; done # a trap 
 status=0
 wait "$learner" || status=$?
 
-if [ "$status" != 0 ] && $is_out_of_time; then
+if [ "$status" != 0 ] && [ "$status" != 4 ] && $is_out_of_time; then # 4: the run has diverged
     scontrol requeue "${SLURM_ARRAY_JOB_ID}_$task" # one task's SLURM_JOB_ID names the whole array
 fi
 exit "$status"

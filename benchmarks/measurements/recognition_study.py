@@ -18,6 +18,7 @@ from benchmarks.asr.loading.lexicon import read_lexicon
 from horovod_dpsgd.report import table
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
 
+AS_SWEEP = ("--resume=auto", "--set=allow_divergence=true")
 RANKS = {"dpsgd": 4, "ssgd": 1}  # without BatchNorm, SSGD's gradient is that of one rank with the global batch
 COLUMNS = ["algorithm", "seeds", "phone error rate, prepared", "phone error rate, raw", "error on frames of speech"]
 
@@ -41,7 +42,7 @@ def main() -> None:
             run = args.runs / f"{algo}-{seed}"
             if not (run / "phones.json").exists():
                 options = f"--algo={algo}", f"--seed={seed}", f"--data-dir={args.prepared}", f"--output={run}"
-                call("asr.train", "--recipe=speech-phones", *options, "--resume=auto", ranks=ranks)
+                call("asr.train", "--recipe=speech-phones", *options, *AS_SWEEP, ranks=ranks)
                 call("inference.evaluate", run, "--output", run / "scores.json")
                 call("inference.predict", run, *references, "--output", run / "phones.json")
             results.setdefault(algo, []).append(error_rates(run, references))

@@ -108,8 +108,8 @@ class Job:
         return [*self.arguments, *workspace.more, "--output", str(workspace.folder / self.name)]
 
     def resume_argv(self, workspace: Workspace) -> list[str]:
-        """Return the arguments that start the job, or resume it if it was interrupted."""
-        return [*self.argv(workspace), "--resume", "auto"]
+        """Return the arguments that start the job, or resume it if it was interrupted. Divergence is a result here."""
+        return [*self.argv(workspace), "--resume", "auto", "--set", "allow_divergence=true"]
 
     def found(self, workspace: Workspace) -> Path | None:
         """Return the folder with the files that reports need, or None if the job has no result."""

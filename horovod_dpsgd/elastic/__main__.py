@@ -37,7 +37,7 @@ from horovod_dpsgd.elastic.plan import create_job
 from horovod_dpsgd.errors import MachineError, UserError
 from horovod_dpsgd.job.elastic import options, records
 from horovod_dpsgd.system import cgroups
-from horovod_dpsgd.terminal.command_line import BAD_INPUT, OneLineParser, amount, count, count_from_zero
+from horovod_dpsgd.terminal.command_line import BAD_INPUT, DIVERGED, OneLineParser, amount, count, count_from_zero
 
 PORTS = range(15000, 30000)  # below those that Linux gives to outgoing connections
 KILLED = (-signal.SIGKILL, -signal.SIGTERM)
@@ -76,7 +76,8 @@ class Slot:
         status = self.learner.status
         is_young = time.monotonic() - learner.started < HEALTHY_AFTER
         self._failures = (self._failures if is_young else 0) + (status not in KILLED)
-        if status in (BAD_INPUT, options.CUT_OFF) or learner.stopped_on_request() or self._failures > max_restarts:
+        is_final = status in (BAD_INPUT, options.CUT_OFF, DIVERGED)
+        if is_final or learner.stopped_on_request() or self._failures > max_restarts:
             return None
         # Kills do not count as failures, so only a pause keeps a learner that never fits from restarting in a loop
         is_early = status in KILLED and is_young and not learner.record.get(records.HAS_TRAINED)
@@ -139,6 +140,9 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
             if status == 0 and not record.get(records.FOUND_JOB):
                 failure = 1
                 say(f"process {pid} ended without joining the job: it has not trained with DecentralizedOptimizer")
+            if status == DIVERGED and record.get(records.FINISHED):  # to the other learners, the job has just ended
+                failure = DIVERGED
+                status = 0
             record.set(records.EXIT_STATUS, status)
             if status == 0:
                 is_done = True

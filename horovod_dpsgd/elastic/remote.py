@@ -19,7 +19,7 @@ from horovod_dpsgd.elastic.plan import PLAN, SAME_PATHS
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.job.elastic import records
 from horovod_dpsgd.system import launching, memory_files
-from horovod_dpsgd.terminal.command_line import BAD_INPUT
+from horovod_dpsgd.terminal.command_line import BAD_INPUT, DIVERGED
 
 STOPPED = "stopped"  # a file in the job's folder
 # Seconds between two attempts to reach a host
@@ -171,7 +171,8 @@ class RemoteJob:
 
     @property
     def _is_ending(self) -> bool:
-        return bool(self._stopped_by) or 0 in self._statuses or self._variables is None
+        has_result = 0 in self._statuses or DIVERGED in self._statuses
+        return bool(self._stopped_by) or has_result or self._variables is None
 
     def supervise(self, received: list[signal.Signals]) -> int:
         """Return the job's exit status.
@@ -198,6 +199,8 @@ class RemoteJob:
                 say(f"the job has ended without {name}: {problem}")
         if BAD_INPUT in self._statuses:  # learners also exit with it if the script that has ended first has left early
             return BAD_INPUT
+        if DIVERGED in self._statuses:
+            return DIVERGED
         if 0 in self._statuses:
             return 0
         if self._stopped_by:

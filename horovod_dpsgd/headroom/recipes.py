@@ -17,7 +17,7 @@ from horovod_dpsgd.training.storage.run_log import CONFIG, RESULT
 AFTER_WARMUP = 100  # the default number of steps after the warm-up
 BARE = (
     *("--noise-std", "0", "--eval-every", "0", "--checkpoint-every", "0"),
-    *("--set", "diagnostics=false", "--set", "eval_own=false"),
+    *("--set", "diagnostics=false", "--set", "eval_own=false", "--set", "allow_divergence=true"),
 )
 HOLD_PEAK_LR = ("--log-every", "5", "--set", "decay=constant", "--set", "decay_epochs=[]")
 NO_MIXING = [  # SSGD refuses other values

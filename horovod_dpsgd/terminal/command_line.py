@@ -16,6 +16,7 @@ from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.processes import environment_rank
 
 BAD_INPUT = 2  # exit status, as of argparse
+DIVERGED = 4  # exit status of a run that has diverged. Starting it again would only repeat that
 # Seconds that the other processes wait: launchers kill a job when its first process fails, and one must print the line
 PRINT_TIMEOUT = 10.0
 # `horovod-dpsgd` tells its programs the typed command by `python -X`, which child processes do not inherit

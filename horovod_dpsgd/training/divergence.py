@@ -1,4 +1,4 @@
-"""Detect that a run has diverged, so that it ends early and records this as its result.
+"""Detect that a run has diverged, so that it ends early, with this as its result and its exit status.
 
 A run has diverged if its training loss or final held-out loss is not finite, or if the loss fell and then stays at
 chance (ln K, unless the task says otherwise). A run whose loss never fell may only be slow. It continues, and has

@@ -52,7 +52,9 @@ class RunState:
         self.step = 0
         self.total_steps = recipe.total_steps(task.samples)
         self.schedule = make_schedule(recipe, task.samples)
-        self.divergence = DivergenceWatch(task.chance_loss, recipe.warmup_steps(task.samples), self.total_steps)
+        # Random data keep a healthy run at the level of guessing
+        failing_loss = 2 * task.chance_loss if recipe.synthetic else task.chance_loss
+        self.divergence = DivergenceWatch(failing_loss, recipe.warmup_steps(task.samples), self.total_steps)
         keeps_best = bool(recipe.eval_every or recipe.checkpoint_at_end)
         self.best = BestModel(folder, writes=keeps_best and self.disks.is_keeper)
 

@@ -109,6 +109,7 @@ def train(run: Run, data: Path) -> Row:
     experiment = EXPERIMENTS[run.model]
     keys = [*experiment.keys, *run.keys(), "eval_own=false", "checkpoint_at_end=false", "checkpoint_minutes=0"]
     keys += [f"seed={run.seed}", f"lr={run.lr:f}", f"max_steps={run.steps}", f"warmup={run.steps // 10}"]
+    keys.append("allow_divergence=true")
     command = [*run.launcher(), *run.program(), "--recipe", experiment.recipe]
     for key in keys:
         command += ["--set", key]

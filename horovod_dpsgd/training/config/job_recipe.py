@@ -57,7 +57,7 @@ def default_folder(job: str, recipe: Recipe) -> Path:
     The name is that of format 20, so that a job finds its run after an upgrade. Later keys must be left out of it,
     and the others have that format's defaults.
     """
-    later_keys = {"chat_version", "damp_gradients", "scale_clipping"}
+    later_keys = {"chat_version", "damp_gradients", "scale_clipping", "allow_divergence", "min_steps"}
     keys: dict[str, Any] = recipe.model_dump(mode="json", exclude=later_keys) | {"format": 20, "auto_choice": {}}
     keys["rescale_updates"] &= "rescale_updates" in recipe.model_fields_set
     keys["auto_topology"] &= not recipe.has_default_topology

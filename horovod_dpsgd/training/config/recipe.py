@@ -28,7 +28,7 @@ LENGTHS = {"epochs", "max_steps"}
 WATCHING = {
     "log_every", "eval_every", "eval_own", "checkpoint_every", "checkpoint_minutes", "checkpoint_at_end", "keep",
     "diagnostics", "diagnostics_every", "diagnostics_samples", "diagnostics_hessian", "save_frozen",
-    "local_checkpoints",
+    "local_checkpoints", "allow_divergence",
 }  # fmt: skip
 # May change on resuming
 FREE = LENGTHS | WATCHING | {
@@ -155,6 +155,7 @@ class Recipe(BaseModel):
     slow_learner: str | None = Field(None, pattern=r"^\d+:[1-9]\d*(\.\d+)?$")  # RANK:FACTOR
     jitter: float = Field(0.0, ge=0)  # the mean random delay of a step, relative to its compute time
     stall_timeout: float = Field(300.0, ge=0)  # seconds; 0: wait forever
+    allow_divergence: bool = False  # a run that has diverged exits with status 0, as a sweep needs it
 
     # Output. Intervals are in steps; 0: never (evaluation always comes at the end)
     log_every: int = Field(50, gt=0)

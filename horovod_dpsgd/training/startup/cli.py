@@ -10,7 +10,7 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import cast
+from typing import NoReturn, cast
 
 from horovod_dpsgd import init
 from horovod_dpsgd.errors import DataError, ModelError, RecipeError, UserError
@@ -23,7 +23,7 @@ from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.system.own_code import is_installed
 from horovod_dpsgd.system.processes import environment_local_rank, environment_local_size, environment_size, is_elastic
-from horovod_dpsgd.terminal.command_line import give_up
+from horovod_dpsgd.terminal.command_line import DIVERGED, give_up
 from horovod_dpsgd.terminal.progress import EscapingFormatter, bar, show
 from horovod_dpsgd.training import messages
 from horovod_dpsgd.training.config import job_recipe
@@ -34,7 +34,7 @@ from horovod_dpsgd.training.coordinators.elastic import check_recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.start import make_task, prepare
-from horovod_dpsgd.training.storage import other_disks
+from horovod_dpsgd.training.storage import other_disks, run_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 __all__ = ["TaskFactory", "main", "make_task"]
@@ -46,7 +46,8 @@ INTERRUPTED_STATUS = 143  # 128 + SIGTERM, as shells report it
 def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path, default_recipe: str) -> None:
     """Run a training script: parse the command line, read the recipe, train, and write the run folder.
 
-    On bad input all ranks exit with status 2 before training starts, and one of them prints the reason.
+    On bad input all ranks exit with status 2 before training starts, and one of them prints the reason. If the run
+    has diverged, they exit with status 4, unless the recipe has `allow_divergence`.
 
     Args:
         description: The text that `--help` begins with.
@@ -81,8 +82,10 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     with handling_signals:
         with _preparing(learners.fixed_group):
             trainer = prepare(args, recipe, tasks[recipe.task], learners, requests)
-        if trainer:  # None if the run to resume has already ended
-            _train(trainer)
+        # There is no trainer if the run to resume has already ended
+        has_diverged = _train(trainer) if trainer else _had_diverged(args.output, learners)
+    if has_diverged and not recipe.allow_divergence:
+        _exit_as_diverged(learners)
 
 
 @contextmanager
@@ -162,8 +165,8 @@ def _preparing(ranks: Learners) -> Iterator[None]:
         refuse(ranks, error)
 
 
-def _train(trainer: Trainer) -> None:
-    """Train, and print how the run has ended. Exits if it was interrupted."""
+def _train(trainer: Trainer) -> bool:
+    """Train, print how the run has ended, and return whether it has diverged. Exits if it was interrupted."""
     try:
         result = trainer.train()
     except (DataError, ModelError, RecipeError) as error:
@@ -184,6 +187,23 @@ def _train(trainer: Trainer) -> None:
     if trainer.coordinator.is_first:
         show(messages.time_split(trainer.state, result))
         show(messages.summary(trainer.task, result))
+    return bool(result["diverged"])
+
+
+def _had_diverged(folder: Path, learners: Learners) -> bool:
+    """Return whether a fixed group's finished run has diverged, by the latest result on any disk. Collective."""
+    result = run_folder.read_result(folder)
+    ends = learners.gather((result.get("steps", 0), result.get("diverged", False)))
+    _, has_diverged = max(ends)
+    return bool(has_diverged)
+
+
+def _exit_as_diverged(learners: Learners) -> NoReturn:
+    if not is_elastic():
+        sys.stdout.flush()
+        learners.barrier("the end")  # the launcher kills all ranks when one exits, maybe before the result is written
+    # An elastic job takes a call of `sys.exit` with this status for a failure, and would have the result written again
+    raise SystemExit(DIVERGED)
 
 
 def _configure_logging() -> None:
