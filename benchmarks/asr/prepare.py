@@ -115,7 +115,7 @@ def _possible_splits(args: argparse.Namespace, columns: corpora.Chosen, parts: P
     yield {name: parts[name] for name in PARTS}
     if args.heldout_fraction:
         yield corpora.earlier_split(args.train, args.heldout_fraction)
-    for earlier in (rules.FORMAT_13, rules.FORMAT_12):
+    for earlier in (rules.FORMAT_25, rules.FORMAT_13, rules.FORMAT_12):
         with suppress(DataError):  # what a release refused, it has not begun
             found = corpora.find(args.train, args.heldout, args.heldout_fraction, columns, earlier)
             yield found

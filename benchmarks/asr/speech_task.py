@@ -161,6 +161,7 @@ class SpeechTask(ChecksummedTask):
         prepared = self._open_prepared(split)
         targets = self.targets or Targets.of(prepared, self.options.targets == "phone-states")
         self.prepared = prepared
+        self.holds_out_test_split = prepared.manifest.heldout_split == "test"
         self.targets = targets
         self._outputs = targets.outputs_for(prepared)
         if self.options.frequency_mask and not prepared.manifest.is_from_audio:

@@ -50,9 +50,10 @@ class WhisperTask(Transcription, RecordedTask):
         if self.record:
             parts = reader.recorded_parts(recipe.data_dir, self.record)
         else:
-            parts = reader.new_parts(recipe.data_dir, self._earlier)
+            parts = reader.new_parts(recipe.data_dir, self._earlier, "leaky_splits" in recipe.legacy)
         super().__init__(recipe, reader, parts)
         self.resume_problem = parts.resume_problem
+        self.holds_out_test_split = (self.record or parts.record()).heldout.split == "test"
         self.data = _describe(parts)
         # In a language without spaces, a whole sentence counts as one word
         self.best_by = "error_percent" if self.whisper.has_spaces else "character_error_percent"

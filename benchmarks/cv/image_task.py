@@ -194,6 +194,8 @@ class ImageTask(RecordedTask):
     def _open_splits(self, files: DataSetFiles, data_set: DataSet) -> list[str]:
         """Open the training and held-out images. Return remarks for the user, such as which files are left out."""
         self.data = files.title
+        split = files.heldout.split if isinstance(files.heldout, ImageFiles) else files.split
+        self.holds_out_test_split = split == "test"
         if isinstance(files.train, ImageFiles):
             self.class_names = files.train.classes
             self._class_checksums = files.train.checksums()

@@ -15,7 +15,8 @@ from benchmarks.cv.exporting import ImageExport
 from benchmarks.cv.loading.preprocessing import Preprocessing
 from benchmarks.cv.models import mlp
 from horovod_dpsgd.errors import RecipeError
-from horovod_dpsgd.training import Batch, Recipe, Score, Task
+from horovod_dpsgd.training import Batch, Recipe, Score
+from horovod_dpsgd.training.recorded_task import SplitTask
 
 # The statistics of MNIST's pixels, for `standardize`
 MEAN = 0.1307
@@ -27,7 +28,7 @@ class ModelOptions(of_function(mlp.mlp)):  # type: ignore[misc]
     standardize: bool = False  # scale pixels to mean 0 and variance 1
 
 
-class MnistTask(Task):
+class MnistTask(SplitTask):
     """Classify MNIST's digits, which are kept in memory.
 
     Pixels are in [0, 1]. The model "mlp" gets them as vectors [B, 784], and a user's network as images [B, 1, 28, 28].
@@ -71,6 +72,7 @@ class MnistTask(Task):
         else:
             source = mnist.find_mnist(recipe.data_dir, allow_download=may_fetch)
             self.data = "MNIST"
+            self.holds_out_test_split = True
             self.train, self.heldout = mnist.load_mnist(source)
         self.samples = len(self.train.labels)
         self.heldout_samples = len(self.heldout.labels)

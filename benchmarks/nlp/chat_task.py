@@ -17,7 +17,8 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from benchmarks.common.cache import key_of
-from benchmarks.common.loading import untrained
+from benchmarks.common.loading import groups, untrained
+from benchmarks.common.loading.rules import Rules
 from benchmarks.nlp import grouping, models, unigram
 from benchmarks.nlp.language_task import HELD_OUT, RECORDED, DataOptions, LanguageTask
 from benchmarks.nlp.loading import chat_splits, dialogues, token_files
@@ -88,16 +89,16 @@ class ChatTask(LanguageTask):
         self.train = self._samples(train, "train")
         checksums = [zlib.crc32(sample) for sample in self.train]
         self.checksum = int(key_of(checksums)[:8], 16)
+        numbers = np.empty(0, np.uint64)
         if heldout:
             self.heldout = self._samples(heldout, self.options.heldout)
         else:
-            joins_copies = "unrecorded_splits" not in self.recipe.legacy
-            chosen = chat_splits.held_out(self.train, self.recipe.chat_version, HELD_OUT, joins_copies)
-            self.heldout = self.train[chosen]
-            self.train = np.delete(self.train, chosen)
+            numbers = self._split(self._groups(train))
         self.earlier = self.data_record.earlier if self.data_record else earlier_runs.trained_before(self.recipe)
         if self.earlier:
-            self._hold_out_untrained(self.earlier, has_own_split=heldout is None)
+            self._hold_out_untrained(self.earlier, numbers, has_own_split=heldout is None)
+        if (heldout or len(numbers)) and not Rules.of(self.recipe.legacy).allows_leaks:
+            self._drop_copies()
         self.samples = len(self.train)
         self.recipe.steps_per_epoch(self.samples)  # raises if they do not fill a batch
 
@@ -115,7 +116,62 @@ class ChatTask(LanguageTask):
         if may_fetch:
             self.say(f"the first sample, with the trained tokens in [[ ]]: {self.marked(self.train[0])!r}")
 
-    def _hold_out_untrained(self, earlier: TrainedSamples, has_own_split: bool) -> None:
+    def _groups(self, tokens: Tokens) -> np.ndarray:
+        """Return the `groups.numbers` of the conversations in `train`, such as their users, or an empty array."""
+        assert self.records
+        column = self.options.group_column
+        used = self.records.columns
+        columns = self.records.possible_groups(used) if column is None else {}
+        if column:
+            columns = {column: self.records.groups(column, used)}
+        if not columns:
+            return np.empty(0, np.uint64)
+
+        size = self.options.block_size
+        is_kept = [chat_splits.has_answer(sample[:size]) for sample in chat_splits.conversations(tokens)]
+        source = self.records.paths[0]
+        if any(len(numbers) != len(is_kept) for numbers in columns.values()):
+            if Rules.of(self.recipe.legacy).allows_leaks:
+                return np.empty(0, np.uint64)
+            raise DataError(f"{source} has empty conversations, so the others cannot be grouped: remove them")
+        columns = {name: numbers[is_kept] for name, numbers in columns.items()}
+        one_class = [0] * len(self.train)
+        if not column and Rules.of(self.recipe.legacy).allows_leaks:
+            for line in [] if self.recipe.stored_run else groups.leak_warning(columns, one_class):
+                self.say(line)
+        elif not column:
+            column = groups.choose(columns, one_class, source)
+            if column:
+                self.say(groups.remark(column))
+        return columns[column] if column else np.empty(0, np.uint64)
+
+    def _split(self, numbers: np.ndarray) -> np.ndarray:
+        """Move a part of `train` to `heldout`. Returns the numbers of the groups in the new order: `train` first."""
+        if len(numbers):
+            one_class = np.zeros(len(numbers), np.int64)
+            chosen = np.flatnonzero(groups.held_out(chat_splits.digests(self.train), one_class, numbers, HELD_OUT))
+            if not len(chosen):
+                raise DataError(f"{self.recipe.data_dir}: {groups.TOO_FEW}")
+            numbers = np.concatenate([np.delete(numbers, chosen), numbers[chosen]])
+            self._token_checksums += (key_of(chosen.tolist()),)  # hosts with equal tokens may have other groups
+        else:
+            joins_copies = "unrecorded_splits" not in self.recipe.legacy
+            chosen = chat_splits.held_out(self.train, self.recipe.chat_version, HELD_OUT, joins_copies)
+        self.heldout = self.train[chosen]
+        self.train = np.delete(self.train, chosen)
+        return numbers
+
+    def _drop_copies(self) -> None:
+        is_copy = np.isin(chat_splits.digests(self.train), chat_splits.digests(self.heldout))
+        if is_copy.all():
+            problem = "all training conversations are copies of held-out ones"
+            advice = f"hold out others, or remove the {self.options.heldout} part"
+            raise DataError(f"{self.recipe.data_dir}: {problem}: {advice}")
+        if is_copy.any():
+            self.say(f"left out {is_copy.sum():,} training conversations that are copies of held-out ones")
+            self.train = self.train[~is_copy]
+
+    def _hold_out_untrained(self, earlier: TrainedSamples, numbers: np.ndarray, has_own_split: bool) -> None:
         """Change the split if it holds out conversations that the weights of `init_from` were trained on."""
         everything = np.concatenate([self.train, self.heldout])
         is_heldout = np.arange(len(everything)) >= len(self.train)
@@ -127,13 +183,13 @@ class ChatTask(LanguageTask):
         for reading in earlier.chat_readings:
             trained = trained.union(TrainedSamples(self._recognize(earlier, reading, has_own_split)))
         share = is_heldout.mean() if has_own_split else None
-        is_untrained, remarks = untrained.hold_out(samples, trained, np.empty(0, np.uint64), share)
+        is_untrained, remarks = untrained.hold_out(samples, trained, numbers, share)
         for remark in remarks:
             self.say(remark)
         if not np.array_equal(is_untrained, is_heldout):
             self.train = everything[~is_untrained]
             self.heldout = everything[is_untrained]
-            # A host of an elastic job that lacks the earlier run has the usual split, and must get a warning
+            # A host of an elastic job that lacks the earlier run has the usual split, and must be refused
             self._token_checksums += (key_of(np.flatnonzero(is_untrained).tolist()),)
 
     def _recognize(self, earlier: TrainedSamples, reading: ChatReading, has_own_split: bool) -> np.ndarray:

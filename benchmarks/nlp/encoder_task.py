@@ -40,7 +40,7 @@ class DataOptions(Options):
     max_length: int | None = Field(None, ge=4)  # tokens; default: what the model takes, up to 512
     text_column: Column = "text"
     label_column: Column = "label"
-    group_column: Column | None = None  # its rows stay together if a part of the training split is held out
+    group_column: Column | None = None  # its rows stay on one side of the run's own split; "": none
     missing_labels: list[str] = Field(list(MISSING))
     heldout: Literal["valid", "test"] = "valid"
     interim_samples: int | None = Field(2_000, gt=0)  # held-out texts in an evaluation during training; null: all

@@ -72,13 +72,11 @@ class LabelledTask(EncoderTask, RecordedTask):
         """Return the training texts, the held-out texts and the class names. A resumed run keeps those it recorded."""
         self.record = self.recipe.data_record()
         self.files, reader = find_files(data, self.recipe, self.options, self.record, self.say)
+        self.holds_out_test_split = self.files.heldout is not None and self.files.split == "test"
         if self.record:
             return self._recorded_samples(self.record, reader, data)
-        group_column = self.options.group_column
-        parts = labelled.load(self.files, reader, group_column)
         self._earlier = earlier_runs.trained_before(self.recipe)
-        if self._earlier:
-            return labelled.without_trained(parts, self.files, reader, group_column, self._earlier)
+        parts, _ = new_parts(self.files, reader, self.recipe, self.options, self._earlier)
         return parts
 
     def _recorded_samples(self, record: DataRecord, reader: labelled.Reader, data: Path) -> labelled.Parts:
@@ -92,7 +90,7 @@ class LabelledTask(EncoderTask, RecordedTask):
         lost = len(record.heldout.digests) - len(heldout)
         if lost:
             self.say(f"warning: {lost:,} of the run's held-out texts are no longer in {data}, and are left out")
-        new = len(set(found).difference(train, heldout))
+        new = len(set(labelled.unlike(found, heldout)).difference(train))
         if new:
             self.say(f"{new:,} texts or labels in {data} are newer than the run, which keeps those that it began with")
         lost_training = len(record.train.digests) - len(train)
@@ -126,6 +124,24 @@ class LabelledTask(EncoderTask, RecordedTask):
 
     def known_by(self) -> dict[str, float]:
         return {"samples": self.samples, "checksum": self.checksum}
+
+
+def new_parts(
+    files: SplitFiles, reader: labelled.Reader, recipe: Recipe, options: DataOptions, earlier: TrainedSamples | None
+) -> tuple[labelled.Parts, str | None]:
+    """Return the samples of a new run, and the column whose groups they keep together.
+
+    Args:
+        earlier: What its initial weights were trained on, which is not held out.
+    """
+    rules = Rules.of(recipe.legacy)
+    group_column = labelled.find_group_column(files, reader, options.group_column, rules)
+    parts = labelled.load(files, reader, group_column)
+    if earlier:
+        parts = labelled.without_trained(parts, files, reader, group_column, earlier)
+    if not rules.allows_leaks:
+        parts = labelled.without_copies(parts, files, reader.say)
+    return parts, group_column
 
 
 def find_files(

@@ -62,6 +62,8 @@ class DataOptions(Options):
         text_column: The column of tables to read (default: the first known layout that they have).
         prompt_column: A column to read instead, as a user's message.
         answer_column: The column with the answer to that message.
+        group_column: For task chat: conversations with the same value in it stay on one side of the run's own split
+            (default: by the usual names; "": none).
         order: The order of the blocks in training: "random", reshuffled every epoch, or "sequential", in the order of
             the text, where each learner reads its own stretches.
         heldout: The part of the text to evaluate on.
@@ -76,6 +78,7 @@ class DataOptions(Options):
     text_column: Column | None = None
     prompt_column: Column | None = None
     answer_column: Column | None = None
+    group_column: Column | None = None
     order: Order = "random"
     heldout: Literal["valid", "test"] = "valid"
     heldout_blocks: int | None = Field(None, gt=0)
@@ -148,6 +151,8 @@ class LanguageTask(ShardableTask, TokenizingTask):
 
     def _read(self, may_fetch: bool) -> None:
         """Read the training text and the held-out text, and cut them into samples."""
+        if self.options.group_column:
+            raise RecipeError("data_options.group_column is for task chat: of other text, the end is held out")
         if self.recipe.synthetic:
             train, heldout, title = self._synthetic_tokens()
         else:
@@ -227,6 +232,7 @@ class LanguageTask(ShardableTask, TokenizingTask):
             chat_version=recipe.chat_version,
         )
         self.files = texts.files
+        self.holds_out_test_split = texts.heldout is not None and texts.files.split == "test"
         if isinstance(texts.train, dialogues.Dialogues):
             self.records = texts.train
         self.tokenizing = existing or self._trained_tokenizer(texts.train, may_fetch)

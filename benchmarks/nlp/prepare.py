@@ -15,7 +15,7 @@ sys.path.insert(0, str(HERE.parents[1]))
 from benchmarks.nlp.language_task import LanguageTask  # noqa: E402
 from benchmarks.nlp.tasks import TASKS  # noqa: E402
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error  # noqa: E402
-from horovod_dpsgd.terminal.progress import show
+from horovod_dpsgd.terminal.progress import show  # noqa: E402
 from horovod_dpsgd.training.config import recipe_file  # noqa: E402
 
 

@@ -17,9 +17,9 @@ LEARNERS = 4
 METHODS = {1: BOTH, 4: BOTH, 8: (SSGD,), 16: BOTH}
 ONLY_THE_RESULT = settings("eval_own=false", "checkpoint_at_end=false")
 PLAIN = settings("rescale_updates=false", "scale_clipping=false")  # the recipes rescale; `rescaling.py` has these runs
-GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2", PLAIN)
-RESNET = Net("ResNet-18", "cv", "fine-tune-resnet", PLAIN)
-ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder", (*PLAIN, "--batch-size", "16"))
+GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2", (*PLAIN, "--max-steps", "30"))
+RESNET = Net("ResNet-18", "cv", "fine-tune-resnet", (*PLAIN, "--max-steps", "80"))
+ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder", (*PLAIN, "--batch-size", "16", "--max-steps", "100"))
 
 
 def _lora(net: Net, *more: str) -> Net:

@@ -17,6 +17,7 @@ from horovod_dpsgd.training.evaluation import Heldout
 from horovod_dpsgd.training.result import what_was_trained
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import batch_norm, device, kernels
+from horovod_dpsgd.training.storage.latest_model import NEGATIVE_STEP
 from horovod_dpsgd.training.storage.run_log import describe_speed
 from horovod_dpsgd.training.task import Task
 
@@ -191,7 +192,7 @@ def summary(task: Task, result: dict[str, Any]) -> str:
         end += f", no better than guessing since step {result['diverged_at_step']} (counts as diverged)"
     speed = describe_speed(result["samples_per_second"] or 0, task.tokens_per_sample)
     line = f"{result['task']} {result['algo']}: {end}, {_scores(task, heldout)}, {speed}; {what_was_trained(result)}"
-    if best and best["step"] != result["steps"]:
+    if best and best["step"] != result["steps"] and NEGATIVE_STEP not in best.get("chosen_by", {}):
         figure = f"loss was {best['loss']:.4f}"
         for name, value in best.get("chosen_by", {}).items():
             figure = f"{name} was {value:.2f}"

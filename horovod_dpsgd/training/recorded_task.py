@@ -1,4 +1,4 @@
-"""The base classes of tasks whose data can be compared between hosts: by a checksum, or sample by sample."""
+"""The base classes of tasks that know their data, which hosts then compare by a checksum, or sample by sample."""
 
 from abc import abstractmethod
 from pathlib import Path
@@ -8,7 +8,17 @@ from horovod_dpsgd.training.storage.data_record import DataRecord
 from horovod_dpsgd.training.task import Task
 
 
-class ChecksummedTask(Task):
+class SplitTask(Task):
+    """A task that knows which split of its data it evaluates on.
+
+    Attributes:
+        holds_out_test_split: If so, its scores do not choose the best model.
+    """
+
+    holds_out_test_split = False
+
+
+class ChecksummedTask(SplitTask):
     """A task whose samples have no names or labels to compare, such as the blocks of a text."""
 
     @abstractmethod
@@ -27,7 +37,7 @@ class TokenizingTask(ChecksummedTask):
         """Return a digest that is compared between hosts, or None if the task has trained no tokenizer."""
 
 
-class RecordedTask(Task):
+class RecordedTask(SplitTask):
     """A task whose samples can be compared one by one: between hosts, and with those that its run began with.
 
     It must keep to `Recipe.data_record()`, and search its data only if there is none.

@@ -17,10 +17,12 @@ from horovod_dpsgd.training.config.from_recipe import make_schedule
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.divergence import DivergenceWatch
 from horovod_dpsgd.training.measured import StepRecord
+from horovod_dpsgd.training.recorded_task import SplitTask
 from horovod_dpsgd.training.same_heldout import HeldoutCheck
 from horovod_dpsgd.training.startup.task_checks import check_classes
 from horovod_dpsgd.training.storage import earlier_code
 from horovod_dpsgd.training.storage.best_model import BestModel
+from horovod_dpsgd.training.storage.latest_model import LatestModel
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog, git_revision
 from horovod_dpsgd.training.task import Task
 
@@ -56,7 +58,8 @@ class RunState:
         failing_loss = 2 * task.chance_loss if recipe.synthetic else task.chance_loss
         self.divergence = DivergenceWatch(failing_loss, recipe.warmup_steps(task.samples), self.total_steps)
         keeps_best = bool(recipe.eval_every or recipe.checkpoint_at_end)
-        self.best = BestModel(folder, writes=keeps_best and self.disks.is_keeper)
+        best_class = LatestModel if isinstance(task, SplitTask) and task.holds_out_test_split else BestModel
+        self.best = best_class(folder, writes=keeps_best and self.disks.is_keeper)
 
         self.log = SilentRunLog()
         self.measured = StepRecord()

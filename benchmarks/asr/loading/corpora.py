@@ -25,10 +25,10 @@ from benchmarks.asr.loading.layouts import (
     speech_commands,
     with_transcripts,
 )
-from benchmarks.common.loading import splits
+from benchmarks.common.loading import groups, splits
 from benchmarks.common.loading.columns import FILE_NAMES, SPLIT_NAMES, Columns
 from benchmarks.common.loading.listing import Listing, subfolders
-from benchmarks.common.loading.manifests import Manifests, Rows
+from benchmarks.common.loading.manifests import MAYBE_GROUP, Manifests, Rows, likely_groups
 from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.wording import abridged, not_read
 from horovod_dpsgd.errors import DataError
@@ -97,6 +97,8 @@ def find(
     else:
         held = [] if fraction else corpus.first_split(splits.HELD_OUT)
     if not held:
+        if not rules.allows_leaks:
+            training = corpus.with_speakers(training)
         training, held = _hold_out(training, fraction or splits.FRACTION, train, command)
     parts = {"train": training, "heldout": held}
     try:
@@ -153,6 +155,7 @@ class _Corpus:
         self.has_lists = not whole and (data / "validation_list.txt").is_file()
         self.folders: list[Path] = []
         self.manifests: Manifests | None = None
+        self._tables_of: dict[str, list[Rows]] = {}  # the rows that were read for each split
         self._languages: set[str] = set()  # of the tables that were read
         if (data / "text").is_file() or (data / "validation_list.txt").is_file():
             return
@@ -240,11 +243,8 @@ class _Corpus:
         parts: list[Rows] = []
         for name in names:
             parts += self.manifests.rows(name)
-        utterances: list[RecordedUtterance] = []
-        for rows in parts:
-            if any(rows.cells["text"]):
-                utterances += from_rows(self.root, rows)
-        utterances.sort(key=lambda spoken: spoken.name)
+        self._tables_of[names[0] or "train"] = [rows for rows in parts if any(rows.cells["text"])]
+        utterances = self._from_rows(parts)
 
         tables = abridged([rows.table.path for rows in parts], 2)
         if parts and not utterances and names[0] != "test":  # a test split may be meant for prediction
@@ -253,6 +253,32 @@ class _Corpus:
             self.command.say(warning)
         self._warn_of_languages(parts, self.manifests.columns)
         return _reported(utterances, f"{tables} (manifest)", self.command)
+
+    def _from_rows(self, parts: Sequence[Rows]) -> list[RecordedUtterance]:
+        utterances: list[RecordedUtterance] = []
+        for rows in parts:
+            if any(rows.cells["text"]):
+                utterances += from_rows(self.root, rows)
+        return sorted(utterances, key=lambda spoken: spoken.name)
+
+    def with_speakers(self, training: list[RecordedUtterance]) -> list[RecordedUtterance]:
+        """Return the training split. If its tables name no speakers, a column such as patient_id stands for them."""
+        parts = self._tables_of.get("train", [])
+        has_speakers = any(any(rows.cells.get("speaker", ())) for rows in parts)
+        if not self.manifests or has_speakers or self.manifests.columns.chosen.get("speaker") is not None:
+            return training
+        columns = {name: groups.numbers(cells) for name, cells in likely_groups(parts).items()}
+        one_class = [0] * sum(len(rows.files) for rows in parts)
+        option = self.command.column_option.format("speaker")
+        column = groups.choose(columns, one_class, self.data, option)
+        if not column:
+            return training
+        self.command.say(groups.remark(column, option))
+        named = []
+        for rows in parts:
+            speakers = rows.cells.get(MAYBE_GROUP + column) or [""] * len(rows.files)
+            named.append(rows._replace(cells=rows.cells | {"speaker": speakers}))
+        return self._from_rows(named)
 
     def _warn_of_languages(self, parts: Sequence[Rows], columns: Columns) -> None:
         if len(self._languages) > 1:  # the warning was given for another split
@@ -288,22 +314,22 @@ def _hold_out(
     utterances: list[RecordedUtterance], fraction: float, data: Path, command: Command
 ) -> tuple[list[RecordedUtterance], list[RecordedUtterance]]:
     """Split by speaker, or by utterance if there is only one speaker."""
-    groups = [spoken.speaker.encode() for spoken in utterances]
+    names = [spoken.speaker.encode() for spoken in utterances]
     kind = "speakers"
     if len({spoken.speaker for spoken in utterances if spoken.words}) == 1:
-        groups = [spoken.name.encode() for spoken in utterances]
+        names = [spoken.name.encode() for spoken in utterances]
         kind = "utterances of the only speaker"
-    sizes = Counter(group for group, spoken in zip(groups, utterances, strict=True) if spoken.words)
+    sizes = Counter(group for group, spoken in zip(names, utterances, strict=True) if spoken.words)
     if len(sizes) < 2:
         raise DataError(f"{data} has fewer than two transcripts, so none can be held out")
     # In a corpus of volunteers, one of them may have spoken far more than the whole fraction
-    limit = max(fraction * len(groups), 2 * median_low(sizes.values()))
+    limit = max(fraction * len(names), 2 * median_low(sizes.values()))
     eligible = [name for name, size in sizes.items() if size <= limit]
     held = {eligible[index] for index in splits.held_out(eligible, fraction * len(sizes) / len(eligible)) or [0]}
     parts: tuple[list[RecordedUtterance], list[RecordedUtterance]] = [], []
-    for spoken, group in zip(utterances, groups, strict=True):
+    for spoken, group in zip(utterances, names, strict=True):
         parts[group in held].append(spoken)
-    share = len(parts[1]) / len(groups)
+    share = len(parts[1]) / len(names)
     command.say(f"holding out {len(held):,} of {len(sizes):,} {kind}: {share:.0%} of the utterances")
     return parts
 

@@ -9,7 +9,7 @@ from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
-from benchmarks.common.loading import side_files, splits, tables, unpacking
+from benchmarks.common.loading import groups, side_files, splits, tables, unpacking
 from benchmarks.common.loading.columns import Columns, are_predictions, resemble_predictions
 from benchmarks.common.loading.listing import Listing, split_of
 from benchmarks.common.loading.rules import CURRENT, Rules
@@ -22,6 +22,7 @@ USUAL = re.compile(r"metadata|manifest|labels|annotations|^validated\.|\.(parque
 SUBMISSION = re.compile("submission|prediction", re.IGNORECASE)  # Kaggle's template has made-up labels
 CACHE = re.compile(r"cache-.*\.arrow", re.IGNORECASE)  # `datasets` leaves copies of its rows
 BITS = {"0": False, "0.0": False, "false": False, "1": True, "1.0": True, "true": True}  # in one-hot columns
+MAYBE_GROUP = "maybe the group: "  # and a column's name: its role in `Rows.cells`
 
 Headers = dict[str, list[str]]  # the names of the columns, by the relative path of the table
 
@@ -331,10 +332,13 @@ class Manifests:
         roles = table.columns if tables.reader_of(table.path) is not tables.json_rows else self.columns.usual
         others = {role: table.columns.get(role, role) for role in roles if role not in ("file", "split")}
         others = {role: column for role, column in others.items() if self.columns.chosen.get(role) != ""}
+        used = [*table.columns.values(), *table.one_hot]
+        likely = groups.likely(tables.column_names(table.path, used), used)
+        others |= {MAYBE_GROUP + column: column for column in likely}
         by_split: dict[str, Rows] = defaultdict(lambda: Rows(table, [], {role: [] for role in others}, set(), []))
         scope = self.listing.scope(table.path)
         if tables.holds_files(table.path, table.columns["file"]):
-            records = unpacking.records(table.path, table.columns["file"], [*table.columns.values(), *table.one_hot])
+            records = unpacking.records(table.path, table.columns["file"], [*used, *likely])
         else:
             records = tables.records(table.path, list(table.columns.values()))
         for record in records:
@@ -356,6 +360,16 @@ class Manifests:
         if not by_split and table.split != "test":
             raise DataError(f"{table.path} has no rows")
         return dict(by_split)
+
+
+def likely_groups(parts: Sequence[Rows]) -> dict[str, list[str]]:
+    """Return the cells of all these rows in each column whose name suggests groups. A table may lack one."""
+    roles = dict.fromkeys(role for rows in parts for role in rows.cells if role.startswith(MAYBE_GROUP))
+    columns: dict[str, list[str]] = defaultdict(list)
+    for role in roles:
+        for rows in parts:
+            columns[role.removeprefix(MAYBE_GROUP)] += rows.cells.get(role) or [""] * len(rows.files)
+    return dict(columns)
 
 
 def has_usual_name(table: str) -> bool:

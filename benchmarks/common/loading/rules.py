@@ -22,6 +22,7 @@ class Rules(NamedTuple):
         drops_result_folders: outputs/ is never a class, nor is reports/ if it is less than half as large as a class.
         test_precedes_dev: Class folders in test/ are held out rather than dev or eval.
         holdout_precedes_test: A text named holdout is held out even if there is a test split.
+        allows_leaks: A column of groups counts only if it is named, and copies of held-out samples are trained on.
     """
 
     takes_anything: bool = False
@@ -31,6 +32,7 @@ class Rules(NamedTuple):
     drops_result_folders: bool = False
     test_precedes_dev: bool = False
     holdout_precedes_test: bool = False
+    allows_leaks: bool = False
 
     @staticmethod
     def of(legacy: Sequence[str]) -> Rules:
@@ -39,11 +41,13 @@ class Rules(NamedTuple):
             return FORMAT_12
         if "format_13_layouts" in legacy:
             return FORMAT_13
+        if "leaky_splits" in legacy:
+            return FORMAT_25
         return CURRENT
 
 
 CURRENT = Rules()
-FORMAT_12 = Rules(takes_anything=True, keeps_class_numbers=True)
+FORMAT_12 = Rules(takes_anything=True, keeps_class_numbers=True, allows_leaks=True)
 FORMAT_13 = Rules(
     keeps_class_numbers=True,
     suspects_columns=True,
@@ -51,4 +55,6 @@ FORMAT_13 = Rules(
     drops_result_folders=True,
     test_precedes_dev=True,
     holdout_precedes_test=True,
+    allows_leaks=True,
 )
+FORMAT_25 = Rules(allows_leaks=True)

@@ -26,11 +26,6 @@ HELD_OUT = ("valid", "test")  # the first of these that has labels is the held-o
 FRACTION = 0.1  # is held out if neither has
 WORD = re.compile(r"[A-Z]?[a-z]+|[A-Z]+")
 FOLDER = re.compile(rf"({'|'.join(SPLITS)})[-_ ]?(set|data|images?|imgs?|audio|wavs?|clips|\d+)?", re.IGNORECASE)
-LIKELY_GROUP = re.compile(
-    r"(patient|subject|person|user|author|lesion|case|study|series|slide|video|scene|session|group)"
-    r"([-_ ]?(id|name|number|no))?|.+([-_ ]u?id|(?-i:I[Dd]))",
-    re.IGNORECASE,
-)
 
 
 @lru_cache
@@ -75,11 +70,6 @@ def folder_of(split: str, folders: Iterable[Path]) -> Path | None:
     if len(best) > 1:
         raise DataError(f"several folders could be the {split} split ({abridged(best)}): name one of them {split}")
     return best[0] if best else None
-
-
-def likely_groups(header: Sequence[str]) -> list[str]:
-    """Return the columns whose names suggest that they tell which samples belong together."""
-    return list(filter(LIKELY_GROUP.fullmatch, header))
 
 
 def held_out(names: Sequence[bytes], fraction: float = FRACTION) -> list[int]:

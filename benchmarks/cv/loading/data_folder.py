@@ -35,7 +35,8 @@ class LayoutOptions(Options):
         file_column, label_column, split_column: Their columns (default: by the usual names).
         missing_labels: The labels that mean "no label".
         heldout_fraction: Hold out this much of each class of the training split (default: 0.1, if no other has labels).
-        group_column: Images with the same value in it, such as a patient, are all held out or all trained on.
+        group_column: Images with the same value in it, such as a patient, are all held out or all trained on
+            (default: by the usual names; "": none).
         find_copies: Read all files, and treat identical ones likewise (default: up to 100,000 images).
     """
 

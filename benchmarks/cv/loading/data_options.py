@@ -24,9 +24,9 @@ class DataOptions(LayoutOptions):
     """A recipe's data_options, besides those of the base class.
 
     Attributes:
-        augment: Random crops and flips.
+        augment: Random crops, and flips where `flips` says so.
         min_crop: The smallest share of an image's area that a random crop has, for images read from disk.
-        flips: Whether augmentation mirrors half of the images (default: yes, except for tasks mnist-images and idx).
+        flips: Whether augmentation mirrors half of the images (default: only for CIFAR-10, Fashion-MNIST and ImageNet).
         label_smoothing: That of the training loss. The held-out loss has none.
         subset: Train on at most N samples: the first of each class, equally many as far as possible.
         heldout_subset: The same for evaluation.
@@ -62,7 +62,10 @@ class DataOptions(LayoutOptions):
     def of(cls, recipe: Recipe) -> DataOptions:
         """Return the recipe's options. Raises RecipeError if one is unknown, invalid or not for the recipe's task."""
         defaults = {"interim_samples": None} if "unbounded_evaluations" in recipe.legacy else {}
-        options = parse(cls, "data_options", defaults | recipe.data_options)
+        given = recipe.data_options
+        if "mirrored_images" in recipe.legacy and recipe.data_options.get("flips") is None:
+            given = given | {"flips": True}
+        options = parse(cls, "data_options", defaults | given)
         data_set = data_set_of(recipe)
         any_size = data_set.any_size
         size = data_set.size

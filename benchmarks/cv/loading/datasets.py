@@ -35,6 +35,7 @@ class DataSetFiles(NamedTuple):
         remarks: Lines to show the user before training.
         classes: Their names, if they are known and the parts are no `ImageFiles`.
         root: The folder that was searched, if they are.
+        split: That of the held-out part, if it is no `ImageFiles`.
     """
 
     title: str
@@ -43,6 +44,7 @@ class DataSetFiles(NamedTuple):
     remarks: tuple[str, ...] = ()
     classes: tuple[str, ...] = ()
     root: Path = Path()
+    split: str = "test"
 
 
 @dataclass(frozen=True)
@@ -141,7 +143,7 @@ def find_cifar10(data_dir: Path | None, may_fetch: bool, search: Search) -> Data
     title = "CIFAR-10 (JPEG re-encoded)" if jpeg else "CIFAR-10 (image files)"
     remarks = images.remarks + others.remarks
     train, heldout = (to_decode(part, 32, cut=False) for part in (images, others))
-    return DataSetFiles(title, train, heldout, remarks, images.classes)
+    return DataSetFiles(title, train, heldout, remarks, images.classes, split=others.split)
 
 
 # ---- MNIST, Fashion-MNIST, and others in files of the same names ----
@@ -297,5 +299,8 @@ DATA_SETS = {
         augmentation=CropAndFlip(2, False), find=find_mnist,
     ),
     "imagenet": IMAGENET,
-    "folder": replace(IMAGENET, title="folder", samples=10_000, classes=10, find=find_folder),
+    "folder": replace(
+        IMAGENET, title="folder", samples=10_000, classes=10, find=find_folder,
+        augmentation=CropAndFlip(0, False),  # a mirrored arrow, letter or X-ray may be of another class
+    ),
 }  # fmt: skip

@@ -1,18 +1,14 @@
 """Split images that have no held-out split, so that copies, groups and earlier training images do not leak."""
 
-from collections.abc import Iterator
 from dataclasses import replace
-from itertools import islice
 
 import numpy as np
 
-from benchmarks.common.loading import splits, tables, untrained
-from benchmarks.common.loading.manifests import Table
+from benchmarks.common.loading import groups, splits, untrained
+from benchmarks.common.wording import abridged
 from benchmarks.cv.loading.image_files import ImageFiles, joined
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training.storage.data_record import TrainedSamples, are_complete
-
-INSPECTED_ROWS = 20_000
+from horovod_dpsgd.training.storage.data_record import TrainedSamples, are_complete, is_among
 
 
 def split(images: ImageFiles, fraction: float, joins_copies: bool) -> tuple[ImageFiles, ImageFiles]:
@@ -36,8 +32,9 @@ def split(images: ImageFiles, fraction: float, joins_copies: bool) -> tuple[Imag
     if not held.any():
         if joins_copies:  # each class repeats a single image, as in a smoke test. The task warns about the copies
             return split(images, fraction, joins_copies=False)
-        units = "groups" if has_groups else "images"
-        raise DataError(f"{images.source}: no class has two {units}, so none can be held out")
+        if has_groups:
+            raise DataError(f"{images.source}: {groups.TOO_FEW}")
+        raise DataError(f"{images.source}: no class has two images, so none can be held out")
     source = f"{held.mean():.0%} of {images.source}, chosen by class"
     if has_groups:
         source += " and group"
@@ -75,17 +72,17 @@ def without_trained(
     ]
 
 
-def group_advice(table: Table) -> Iterator[str]:
-    """Yield a line for each column that seems to name groups of images, such as the patients that they show."""
-    used_columns = list(table.columns.values())
-    for column in splits.likely_groups(tables.column_names(table.path, used_columns)):
-        if column in used_columns:
-            continue
-        rows = list(islice(tables.records(table.path, used_columns), INSPECTED_ROWS))
-        values = {str(row.get(column)) for row in rows}
-        classes = {str(row.get(table.columns["label"])) for row in rows}
-        if len(classes) < len(values) < len(rows):  # else it may number the classes, or the images
-            yield (
-                f"warning: several images in {table.path} have the same {column}, and may be on both sides of the "
-                f"split: --set data_options.group_column={column} keeps them together"
-            )
+def without_copies(train: ImageFiles, heldout: ImageFiles) -> ImageFiles:
+    """Return the training images that are not held out too. Raises DataError if that leaves a class without any."""
+    is_copy = is_among(train.digests, heldout.digests)
+    if not is_copy.any():
+        return train
+    kept = train.select(~is_copy)
+    lost = [train.classes[label] for label in np.setdiff1d(train.labels, kept.labels)]
+    if lost:
+        raise DataError(
+            f"all training images of {abridged(lost)} are copies of held-out ones ({heldout.source}): hold out other "
+            "images, or let the run choose some with --set data_options.heldout_fraction=0.1"
+        )
+    remark = f"left out {is_copy.sum():,} training images that are copies of held-out ones"
+    return replace(kept, remarks=(*kept.remarks, remark))

@@ -10,14 +10,14 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.common.cache import cache_folder, key_of, load_or_create
-from benchmarks.common.loading import labels, splits, tables
+from benchmarks.common.loading import groups, labels, splits, tables
 from benchmarks.common.loading.columns import FILE_NAMES, SPLIT_NAMES
-from benchmarks.common.loading.manifests import Rows
+from benchmarks.common.loading.manifests import Rows, likely_groups
 from benchmarks.common.wording import abridged
 from benchmarks.cv.loading.image_files import ARRAYS, ImageFiles
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system.files import atomic_file
-from horovod_dpsgd.training.storage.data_record import UNKNOWN, digest
+from horovod_dpsgd.training.storage.data_record import UNKNOWN
 
 COLUMNS: dict[str, Sequence[str]] = {
     "file": (
@@ -35,7 +35,7 @@ COLUMNS: dict[str, Sequence[str]] = {
     "split": SPLIT_NAMES,
 }
 DESCRIBED = ("classes", "source", "remarks", "split", "tables")  # the fields of `ImageFiles` that are cached as JSON
-FORMAT = 4  # of the cached lists: increase it when the same tables give other samples
+FORMAT = 5  # of the cached lists: increase it when the same tables give other samples
 SKIPPED_ROWS = {  # why rows are left out, and what changes that
     "without a label": "--set 'data_options.missing_labels=[]' makes labels such as NA classes",
     "without a file": "--set data_options.file_column=NAME reads the files from another column",
@@ -141,10 +141,21 @@ def _groups(parts: Sequence[Rows], files: np.ndarray) -> np.ndarray:
     """Return a number for the group of each file, or 0 if its cell is empty. Without that column, return none."""
     if not all("group" in rows.cells for rows in parts):
         return np.empty(0, np.uint64)
-    cells = {file: cell for rows in parts for file, cell in zip(rows.files, rows.cells["group"], strict=True)}
-    names = {cell: labels.name_of(cell, "the group column", labels.MISSING) for cell in set(cells.values())}
-    numbers = {cell: digest(os.fsencode(name)) if name else 0 for cell, name in names.items()}
-    return np.fromiter((numbers[cells[os.fsdecode(file)]] for file in files), np.uint64)
+    cells = [cell for rows in parts for cell in rows.cells["group"]]
+    return groups.numbers(cells)[_rows_of(files, parts)]
+
+
+def possible_groups(parts: Sequence[Rows], images: ImageFiles) -> dict[str, np.ndarray]:
+    """Return the `ImageFiles.groups` by each column whose name suggests groups."""
+    columns = likely_groups(parts)
+    rows = _rows_of(images.files, parts) if columns else []
+    return {name: groups.numbers(cells)[rows] for name, cells in columns.items()}
+
+
+def _rows_of(files: np.ndarray, parts: Sequence[Rows]) -> list[int]:
+    """Return the index of each file among all these rows."""
+    row_of = {file: row for row, file in enumerate(file for rows in parts for file in rows.files)}
+    return [row_of[os.fsdecode(file)] for file in files]
 
 
 def _disagreement(label_of: dict[str, str]) -> Iterator[str]:

@@ -12,7 +12,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.common.cache import fingerprint
-from benchmarks.common.loading import splits
+from benchmarks.common.loading import groups, splits
 from benchmarks.common.loading.columns import are_predictions
 from benchmarks.common.loading.listing import subfolders
 from benchmarks.common.loading.manifests import Rows
@@ -116,6 +116,8 @@ class _Layout(DataFolder):
             at_most = None if compares else PROBES
             train = self._without(train, other).with_digests(at_most)
             other = other.with_digests(at_most)
+            if compares and not self.rules.allows_leaks:
+                train = holding_out.without_copies(train, other)
         elif may_hold_out or self.options.heldout_fraction:
             train, other = self._hold_out(train, compares)
         else:
@@ -170,13 +172,25 @@ class _Layout(DataFolder):
         fraction = self.options.heldout_fraction or splits.FRACTION
         rows = self._training_rows()
         if self.options.group_column is None and rows:
-            self.remarks += holding_out.group_advice(rows[0].table)
+            images = self._with_groups(images, rows)
         if compares:
             return holding_out.split(images.with_digests(), fraction, joins_copies=not self.rules.takes_anything)
         if self.options.find_copies is None:
             advice = "--set data_options.find_copies=true checks"
             self.remarks.append(f"warning: copies may be on both sides of the split: {advice}")
         return [part.with_digests(PROBES) for part in holding_out.split(images, fraction, joins_copies=False)]
+
+    def _with_groups(self, images: ImageFiles, rows: list[Rows]) -> ImageFiles:
+        """Return the images with the groups that a column of their tables has, such as the patients that they show."""
+        columns = image_tables.possible_groups(rows, images)
+        if self.rules.allows_leaks:
+            self.remarks += groups.leak_warning(columns, images.labels.tolist())
+            return images
+        column = groups.choose(columns, images.labels.tolist(), images.source)
+        if not column:
+            return images
+        self.remarks.append(groups.remark(column))
+        return replace(images, groups=columns[column])
 
     def _warn_of_predictions(self) -> None:
         """Warn of the tables that `predict` wrote, unless the user has named another column than its classes."""

@@ -9,7 +9,7 @@ model_options:
 freeze_batch_norm: auto     # if a rank has fewer than 16 images, or the training set fewer than 1,000
 data_options:
   pretrained_size: true     # 224 pixels for this model
-  augment: true             # random crops and horizontal flips
+  augment: true             # random crops. If left and right do not matter, add flips: true
   channels_last: true
 
 algo: dpsgd

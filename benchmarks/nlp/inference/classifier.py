@@ -20,7 +20,7 @@ from benchmarks.nlp import passage_task
 from benchmarks.nlp.encoder_task import EVALUATION_BATCH, DataOptions, ModelOptions, grouped, logits_of, make_classifier
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.text_model import TextModel
-from benchmarks.nlp.labelled_task import find_files
+from benchmarks.nlp.labelled_task import find_files, new_parts
 from benchmarks.nlp.loading import labelled, layouts
 from benchmarks.nlp.loading.texts import Text
 from benchmarks.nlp.loading.tokenizing import for_transformers
@@ -73,10 +73,7 @@ class TextClassifier(TextModel, RecordedClassifier):
 
     def find_version(self, data: Path, record: DataRecord) -> Found:
         files, reader = find_files(data, self.recipe, self._options, None, _stay_silent)
-        group_column = self._options.group_column
-        parts = labelled.load(files, reader, group_column)
-        if record.earlier:
-            parts = labelled.without_trained(parts, files, reader, group_column, record.earlier)
+        parts, group_column = new_parts(files, reader, self.recipe, self._options, record.earlier)
         samples = [*parts[0], *parts[1]]
 
         def evaluate(scored: np.ndarray, description: str, learners: Learners) -> Evaluation:

@@ -4,17 +4,16 @@ In `train/`, README files and names in capitals such as `LICENSE.txt` are left o
 """
 
 import re
-import shlex
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cache
-from itertools import compress, islice
+from itertools import compress
 from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
 
-from benchmarks.common.loading import labels, limits, splits, tables, untrained
+from benchmarks.common.loading import groups, labels, limits, splits, tables, untrained
 from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import MissingColumn, are_shards, as_bytes
 from benchmarks.common.wording import abridged, not_read, say_nothing
@@ -150,6 +149,28 @@ def find(data: Path, split: str, reader: Reader, rules: Rules = CURRENT) -> Spli
     return SplitFiles(data, folder, train, heldout, split)
 
 
+def find_group_column(files: SplitFiles, reader: Reader, named: str | None, rules: Rules = CURRENT) -> str | None:
+    """Return the column whose groups stay together in the run's own split. Raises DataError if several fit.
+
+    Args:
+        named: The user's choice. "" turns groups off.
+    """
+    if named is not None or files.heldout:
+        return named
+    columns = files.train.possible_groups(reader.columns)
+    if not columns:
+        return None
+    classes = [tables.as_text(label) for *_, label in _rows(files.train, files.folder, "train", reader.columns)]
+    if rules.allows_leaks:
+        for line in groups.leak_warning(columns, classes):
+            reader.say(line)
+        return None
+    column = groups.choose(columns, classes, files.train.paths[0])
+    if column:
+        reader.say(groups.remark(column))
+    return column
+
+
 def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> Parts:
     """Read the files, and split them if they have no held-out split. Raises DataError for unusable data."""
     data = files.data
@@ -158,10 +179,9 @@ def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> 
     if not heldout:
         say(f"there is no validation part: {splits.FRACTION:.0%} of each class are held out")
         if group_column:
-            held = _held_out_groups(train, files.train, (reader.columns[0], group_column))
+            held = _held_out_groups(train, files.train, reader.columns, group_column)
         else:
             held = _held_out(train)
-            _point_out_groups(files.train, reader)
         heldout = [s for s in train if s.text in held]
         train = [s for s in train if s.text not in held]
     counts = Counter(label for _, label in train)
@@ -174,8 +194,8 @@ def load(files: SplitFiles, reader: Reader, group_column: str | None = None) -> 
             f"but the training part only {abridged(classes)}"
         )
     if not heldout:
-        kind = "groups" if group_column else "texts"
-        raise DataError(f"{data}: no class has two different {kind}, so none can be held out")
+        problem = groups.TOO_FEW if group_column else "no class has two different texts, so none can be held out"
+        raise DataError(f"{data}: {problem}")
     for warning in labels.class_warnings(counts):
         say(warning)
     return train, heldout, classes
@@ -187,12 +207,35 @@ def without_trained(
     """Return what `load` has, changed so that no text is held out that an earlier run was trained on."""
     train, heldout, classes = parts
     samples = [*train, *heldout]
-    groups = groups_of(samples, files, reader, group_column)
+    numbers = groups_of(samples, files, reader, group_column)
     fraction = None if files.heldout else splits.FRACTION
-    held, remarks = untrained.hold_out(Samples.of(make_record(parts, files)), earlier, groups, fraction)
+    held, remarks = untrained.hold_out(Samples.of(make_record(parts, files)), earlier, numbers, fraction)
     for remark in remarks:
         reader.say(remark)
     return list(compress(samples, ~held)), list(compress(samples, held)), classes
+
+
+def without_copies(parts: Parts, files: SplitFiles, say: Say) -> Parts:
+    """Leave out the training texts that are held out too. Raises DataError if that leaves a class without any."""
+    train, heldout, classes = parts
+    kept = unlike(train, heldout)
+    lost = {label for _, label in train}.difference(label for _, label in kept)
+    if lost:
+        problem = f"all training texts of {abridged(sorted(lost))} are copies of held-out ones"
+        raise DataError(f"{files.data}: {problem}: hold out other texts, or remove the {files.split} part")
+    if len(kept) < len(train):
+        say(f"left out {len(train) - len(kept):,} training texts that are copies of held-out ones")
+    return kept, heldout, classes
+
+
+def unlike(samples: Iterable[Sample], others: Iterable[Sample]) -> list[Sample]:
+    """Return the samples whose text none of the others has. Like many tokenizers, this ignores case and spaces."""
+
+    def plain(text: str) -> str:
+        return " ".join(text.casefold().split())
+
+    known = {plain(text) for text, _ in others}
+    return [sample for sample in samples if plain(sample.text) not in known]
 
 
 def groups_of(samples: Sequence[Sample], files: SplitFiles, reader: Reader, column: str | None) -> np.ndarray:
@@ -200,9 +243,8 @@ def groups_of(samples: Sequence[Sample], files: SplitFiles, reader: Reader, colu
     if files.heldout or not column:
         return np.empty(0, np.uint64)
     numbers: dict[str, list[int]] = defaultdict(list)  # a text may be in several rows
-    for _, place, (text, group) in files.train.rows((reader.columns[0], column)):
-        name = labels.name_of(group, place, labels.MISSING)
-        numbers[tables.as_text(text)].append(digest(name.encode()) if name else 0)
+    for text, number in _texts_and_groups(files.train, reader.columns, column):
+        numbers[text].append(number)
     return np.array([numbers[text].pop() if numbers[text] else 0 for text, _ in samples], np.uint64)
 
 
@@ -314,29 +356,16 @@ def _held_out(samples: list[Sample]) -> set[str]:
     return held
 
 
-def _held_out_groups(samples: list[Sample], table: Text, columns: Sequence[str]) -> set[str]:
-    """Like `_held_out`, but keep each group on one side.
-
-    Args:
-        columns: Those of the text and the group.
-    """
+def _held_out_groups(samples: list[Sample], table: Text, used: Sequence[str], column: str) -> set[str]:
+    """Like `_held_out`, but keep each group of a column on one side."""
     label_of = dict(samples)
-    rows = [
-        (tables.as_text(text), labels.name_of(group, place, labels.MISSING))
-        for _, place, (text, group) in table.rows(columns)
-        if tables.as_text(text) in label_of
-    ]
-    texts, groups = zip(*rows, strict=True)
-    keys = digests(texts), digests(groups) * np.array(list(map(bool, groups)))
+    rows = [(text, number) for text, number in _texts_and_groups(table, used, column) if text in label_of]
+    texts, numbers = zip(*rows, strict=True)
     classes = np.unique([label_of[text] for text in texts], return_inverse=True)[1]
-    return set(compress(texts, splits.held_out_by_class(keys[0].astype(bytes), classes, keys)))
+    is_held = groups.held_out(digests(texts), classes, np.array(numbers, np.uint64), splits.FRACTION)
+    return set(compress(texts, is_held))
 
 
-def _point_out_groups(table: Text, reader: Reader) -> None:
-    path = table.paths[0]
-    for column in splits.likely_groups(tables.column_names(path, reader.columns)) if tables.reader_of(path) else ():
-        cells = [str(row.get(column)) for row in islice(tables.records(path, reader.columns), 10 * tables.ROWS)]
-        if column not in reader.columns and 1 < len(set(cells)) < len(cells):
-            option = shlex.quote(f"data_options.group_column={column}")
-            doubt = f"texts with the same {column} may be on both sides"
-            reader.say(f"warning: {doubt}: --set {option} keeps them together")
+def _texts_and_groups(table: Text, used: Sequence[str], column: str) -> Iterator[tuple[str, int]]:
+    texts = [tables.as_text(text) for *_, (text, _label) in table.rows(used)]
+    return zip(texts, table.groups(column, used).tolist(), strict=True)

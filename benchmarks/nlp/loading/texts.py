@@ -8,8 +8,10 @@ from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from benchmarks.common.cache import fingerprint
-from benchmarks.common.loading import tables
+from benchmarks.common.loading import groups, tables
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import bar
 
@@ -62,6 +64,20 @@ class Text:
         for path in self.paths:
             for place, values in (self.reader or tables.by_content)(path, columns):
                 yield path, f"{path}, {place}", values
+
+    def possible_groups(self, used: Sequence[str]) -> dict[str, np.ndarray]:
+        """Return the `groups` by each column whose name suggests groups, besides the columns that are `used`."""
+        return {column: self.groups(column, used) for column in groups.likely(self._header(used), used)}
+
+    def groups(self, column: str, used: Sequence[str]) -> np.ndarray:
+        """Return the `groups.numbers` of all rows. The header is recognized by the columns that are `used`."""
+        if column in self._header(used):  # some JSON objects, or some files, may lack it
+            return groups.numbers(values[-1].get(column) for *_, values in self.rows((*used, tables.RECORD)))
+        return groups.numbers(values[-1] for *_, values in self.rows((*used, column)))
+
+    def _header(self, used: Sequence[str]) -> list[str]:
+        paths = filter(tables.reader_of, self.paths)
+        return list(dict.fromkeys(name for path in paths for name in tables.column_names(path, used)))
 
     def parts(self) -> Iterator[Part]:
         """Yield all lines, without padding (see `_bare`), and long ones in parts."""

@@ -1,4 +1,4 @@
-# A pretrained MiniLM classifies texts, in a minute on two CPU cores (results/pretrained).
+# A pretrained MiniLM classifies texts. With --max-steps 100 it takes a minute on two CPU cores (results/pretrained).
 #   mpirun -np 4 --oversubscribe python benchmarks/nlp/train.py --recipe fine-tune-encoder --data-dir DIR
 # By LoRA: --set model_options.lora_rank=8 --lr 5e-4. For your own data, see docs/fine-tuning.md.
 task: passages
@@ -18,6 +18,7 @@ decay: cosine
 clip_norm: 1.0
 batch_size: 16
 min_rank_batch: 8           # so batch_size grows beyond 2 ranks (results/recipes.md)
-max_steps: 100
+epochs: 3                   # Trainer's default
+min_steps: 100
 
 log_every: 10

@@ -1,4 +1,4 @@
-# A pretrained distilgpt2 on novels, cut down to minutes on two CPU cores (results/pretrained).
+# A pretrained distilgpt2 on novels. With --max-steps 30 it takes minutes on two CPU cores (results/pretrained).
 #   mpirun -np 4 --oversubscribe python benchmarks/nlp/train.py --recipe fine-tune-gpt2 --data-dir DIR
 # By LoRA: --set model_options.lora_rank=8 --lr 5e-4. Any other text: --set task=text.
 task: novels
@@ -20,6 +20,7 @@ decay: cosine
 clip_norm: 1.0
 batch_size: 8
 min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
-max_steps: 30
+epochs: 1
+min_steps: 30
 
 log_every: 10

@@ -1,4 +1,4 @@
-# A tokenizer and a tiny transformer for any text, in about a minute on two CPU cores.
+# A tokenizer and a tiny transformer for any text. Two CPU cores take about a minute for each megabyte.
 #   mpirun -np 2 python benchmarks/nlp/train.py --recipe text-cpu --data-dir book.txt
 task: text
 model: transformer
@@ -23,7 +23,8 @@ decay: cosine
 clip_norm: 0.25
 batch_size: 32              # sequences
 min_rank_batch: 1           # lets batch_size be rounded to fit the ranks
-max_steps: 300
+epochs: 1
+min_steps: 300
 
 log_every: 10
 eval_every: 50

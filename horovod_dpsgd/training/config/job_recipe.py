@@ -16,11 +16,16 @@ from horovod_dpsgd.training.config.recipe_file import CHANGED_DEFAULTS
 log = logging.getLogger(__name__)
 
 # These keys may change when a run is resumed. But they decide when learners meet, so a job must agree on them
-MEETING_KEYS = ("epochs", "max_steps", "eval_every", "checkpoint_every", "checkpoint_at_end")
+MEETING_KEYS = ("epochs", "min_steps", "max_steps", "eval_every", "checkpoint_every", "checkpoint_at_end")
 ADOPTED = (*MEETING_KEYS, "chat_version", *CHANGED_DEFAULTS)  # a host without the run's recipe cannot know the others
 # Between the hosts' command lines. For any other key, joining fails
-MAY_DIFFER = FREE | {*ADOPTED, "device", "amp", "compile", "init_from"}
-SETTLED_LATER = {"batch_size", "min_rank_batch", "freeze_batch_norm"}  # so a learner that trains has other values
+MAY_DIFFER = (FREE | {*ADOPTED, "device", "amp", "compile", "init_from"}) - {"legacy"}
+SETTLED_LATER = {
+    "batch_size",
+    "min_rank_batch",
+    "freeze_batch_norm",
+    "legacy",
+}  # so a learner that trains has other values
 BEGUN_WITHOUT_RUN = (
     "the job has begun without this host's run, whose masks and split may not fit it. To continue that run, start "
     "this host first, or pass --set chat_version=%d on all hosts"
@@ -37,9 +42,9 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     """Return the recipe with the `ADOPTED` keys of the learners that came earlier, and share it. Collective."""
     own = _keys(recipe.text())
     job = next(_alike(own, leader.call(_wait_for_offers)), own)
-    job = job | {"chat_version": min(job["chat_version"], own["chat_version"])}  # others must still see an old one
+    job = job | _oldest([job, own])  # others must still see what an old run needs
     if "chat" in recipe.task:
-        job["chat_version"] = _oldest_chat_version(leader, recipe, job)
+        job |= _oldest_of_job(leader, recipe, job)
     changes = {key: job[key] for key in ADOPTED if job[key] != own[key]}
     if changes and leader.ranks.is_leader:
         described = ", ".join(f"{key} {value} instead of {own[key]}" for key, value in changes.items())
@@ -59,6 +64,7 @@ def default_folder(job: str, recipe: Recipe) -> Path:
     """
     later_keys = {"chat_version", "damp_gradients", "scale_clipping", "allow_divergence", "min_steps"}
     keys: dict[str, Any] = recipe.model_dump(mode="json", exclude=later_keys) | {"format": 20, "auto_choice": {}}
+    keys["legacy"] = [name for name in recipe.legacy if name not in ("leaky_splits", "mirrored_images")]
     keys["rescale_updates"] &= "rescale_updates" in recipe.model_fields_set
     keys["auto_topology"] &= not recipe.has_default_topology
     checksum = zlib.crc32((job + recipe_yaml.dump(keys)).encode())
@@ -72,12 +78,19 @@ def are_of_one_job(offered: str, own: str) -> bool:
     return bool(offered) and shaping(_keys(offered), free) == shaping(_keys(own), free)
 
 
-def _oldest_chat_version(leader: Leader, recipe: Recipe, job: dict[str, Any]) -> int:
+def _oldest(recipes: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return the keys by which a run of an earlier release, if any of these recipes is of one, reads its data."""
+    return {
+        "chat_version": min(keys["chat_version"] for keys in recipes),
+        "legacy": max((keys["legacy"] for keys in recipes), key=len),
+    }
+
+
+def _oldest_of_job(leader: Leader, recipe: Recipe, job: dict[str, Any]) -> dict[str, Any]:
     """Ask all hosts that the job begins with, since the one that has a run of an earlier release may come last."""
     share(leader, recipe.model_copy(update={key: job[key] for key in ADOPTED}))
     offers = leader.call(lambda membership: membership.configs_of_job())
-    versions: list[int] = [keys["chat_version"] for keys in _alike(_keys(recipe.text()), offers)]
-    return min(versions or [job["chat_version"]])
+    return _oldest(list(_alike(_keys(recipe.text()), offers)) or [job])
 
 
 def _alike(own: dict[str, Any], offers: list[str]) -> Iterator[dict[str, Any]]:

@@ -24,7 +24,7 @@ from horovod_dpsgd.training.config import recipe_yaml
 from horovod_dpsgd.training.storage import upgrade
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
 
-LENGTHS = {"epochs", "max_steps"}
+LENGTHS = {"epochs", "min_steps", "max_steps"}
 WATCHING = {
     "log_every", "eval_every", "eval_own", "checkpoint_every", "checkpoint_minutes", "checkpoint_at_end", "keep",
     "diagnostics", "diagnostics_every", "diagnostics_samples", "diagnostics_hessian", "save_frozen",
@@ -56,6 +56,8 @@ Legacy = Literal[
     "unseeded_task",  # the task is made with its script's random state, and a network keeps its default num_classes
     "untrained_language_token",  # Whisper's language token gets no loss
     "float32_gathers",  # a sharded model is gathered in float32, even with amp
+    "leaky_splits",  # a column of groups counts only if it is named, and copies of held-out samples are trained on
+    "mirrored_images",  # the user's own images are mirrored unless data_options.flips is false
 ]
 
 
@@ -138,6 +140,7 @@ class Recipe(BaseModel):
     accumulate: int = Field(1, gt=0)  # micro-batches per step (gradient accumulation)
     auto_accumulate: bool = False  # raise it until a step fits the GPUs; the commands do so unless accumulate is set
     epochs: float | None = Field(None, gt=0, le=1e6)
+    min_steps: int | None = Field(None, gt=0)  # small data are trained on for more than `epochs`
     max_steps: int | None = Field(None, gt=0)
     warmup: int = Field(0, ge=0)  # steps
     warmup_epochs: float = Field(0.0, ge=0, le=1e6)  # the same in epochs, for any batch size
@@ -463,10 +466,11 @@ class Recipe(BaseModel):
         return samples // self.batch_size
 
     def total_steps(self, samples: int) -> int:
-        """Return the run's steps: `epochs`, or `max_steps` if that is less. Raises RecipeError as `steps_per_epoch`."""
+        """Return the run's steps: `epochs`, within `min_steps` and `max_steps`. Raises as `steps_per_epoch`."""
         steps_per_epoch = self.steps_per_epoch(samples)
         by_epochs = math.inf if self.epochs is None else round(self.epochs * steps_per_epoch)
-        return int(max(1, min(by_epochs, math.inf if self.max_steps is None else self.max_steps)))
+        wanted = max(by_epochs, self.min_steps or 1)
+        return int(min(wanted, self.max_steps or math.inf))
 
     def warmup_steps(self, samples: int) -> int:
         return self.warmup or round(self.warmup_epochs * self.steps_per_epoch(samples))

@@ -19,9 +19,9 @@ WARMUPS = {"warmup", "warmup_epochs"}
 LORA = ("lora_alpha", "lora_dropout", "use_rslora", "use_dora", "init_lora_weights")  # these name no layers
 # The model_options that apply to any model of a task
 TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
-CHANGED_DEFAULTS = ("rescale_updates", "scale_clipping")  # earlier releases had these off
+CHANGED_DEFAULTS = ("rescale_updates", "scale_clipping", "legacy")  # a run of an earlier release has other values
 # A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
-SETTLED = ("legacy", "data_version", "chat_version", "device", "fast_kernels", "compression", *CHANGED_DEFAULTS)
+SETTLED = ("data_version", "chat_version", "device", "fast_kernels", "compression", *CHANGED_DEFAULTS)
 
 
 def load(
@@ -35,8 +35,8 @@ def load(
 ) -> Recipe:
     """Read the recipe `folder`/NAME.yaml, or a file, and apply `overrides` (mappings key by key).
 
-    * If epochs or max_steps is overridden, the file's other one is dropped. The same holds for warmup and
-      warmup_epochs, and for lr and lr_scale. A decay without milestones drops the file's decay_epochs.
+    * If epochs or max_steps is overridden, the file's other one and its min_steps are dropped. The same holds for
+      warmup and warmup_epochs, and for lr and lr_scale. A decay without milestones drops the file's decay_epochs.
     * lr_scale and synthetic_lr are not Recipe fields: one multiplies base_lr, the other is lr for synthetic data.
     * Nor is default_decay_gamma. It is decay_gamma for the file's own decay, and not for one that overrides it.
     * The default topology is "auto".
@@ -80,7 +80,7 @@ def load(
     if "model" in overrides and model_identity(overrides["model"]) != model_identity(keys.get("model")):
         _drop_own_model(keys, overrides)
     for alternatives in (LENGTHS, WARMUPS, RATES):
-        if alternatives & overrides.keys():
+        if (alternatives - {"min_steps"}) & overrides.keys():
             keys = {key: value for key, value in keys.items() if key not in alternatives}
     if overrides.get("decay") in ("constant", "cosine"):
         keys.pop("decay_epochs", None)
@@ -150,6 +150,8 @@ def _is_built_in(path: Path, folder: Path) -> bool:
 
 def _drop_new_keys(keys: dict[str, Any], stored: Recipe) -> None:
     """Remove the recipe keys and options that a stored recipe does not have."""
+    if "min_steps" in keys and stored.max_steps and stored.has_fixed_length:  # such a recipe counted only steps once
+        keys.update({key: getattr(stored, key) for key in LENGTHS})
     for key in Recipe.model_fields.keys() - stored.model_fields_set:
         keys.pop(key, None)
     keys.update({key: getattr(stored, key) for key in upgrade.GAINED_KEYS & keys.keys()})

@@ -4,7 +4,6 @@ The record of ImageNet has megabytes, so it is neither in the heartbeats nor in 
 they catch up. A learner asks with the checksum of its own record, and gets the other's only if that differs.
 """
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -55,24 +54,6 @@ class RecordExchange:
             self._offer(record.checksum(), record.to_bytes())
         else:
             self._offer("", b"")
-
-    def compare(self, checksum: str, on_difference: Callable[[Peer], None]) -> None:
-        """In place of `offer`, for data that have only a checksum: report the first learner that has another one.
-
-        This does not wait for the answers, because another host may still be tokenizing its text for hours.
-        """
-
-        def take_reply(peer: Peer, reply: Message) -> None:
-            has_reported = any(earlier.content for earlier in self._replies.values())
-            self._take_reply(peer, reply)
-            if self._replies[peer].content and not has_reported:
-                on_difference(peer)
-
-        self._offer(checksum, checksum.encode())
-        with self._network.changed:
-            self._network.handlers[REPLY] = take_reply
-            for peer in self._sources():
-                self._ask(peer)
 
     def _ask(self, peer: Peer) -> None:
         peer.post(Message({"tag": [REQUEST], "checksum": self._checksum}))

@@ -1,6 +1,6 @@
 """Make sure that all ranks of a job train on the same samples, with the same labels and the same split.
 
-In a fixed group, a few files with different contents only give a warning. An elastic job takes its record from a host
+In a fixed group, a few images with different contents only give a warning. An elastic job takes its record from a host
 that resumes, or else from the host that started first. Text, chats and prepared speech are compared by a checksum. For
 speech it covers the input files and a sample of the frames.
 """
@@ -61,19 +61,17 @@ def _compare_records(task: Task, ranks: Learners) -> None:
         changes = Changes.between(first, own)
     ranks.all_or_none(partial(_refuse_other_samples, changes, name), "comparing the data")
     if changes and ranks.rank == differing:
-        _warn_of_small_changes(changes, name)
+        phrases = changes.describe()
+        if phrases:
+            say(f"warning: {name} has other files than rank 0: {'; '.join(phrases)}: {ADVICE}")
 
 
 def _compare_checksums(task: Task, ranks: Learners) -> None:
-    """Only warn, because a checksum cannot tell a corrected typo from another data set."""
     own = task.checksum_of_contents() if isinstance(task, ChecksummedTask) else None
     differing = _first_that_differs(ranks.gather(own))
-    if ranks.rank == differing:
-        _warn_of_other_contents(_name(ranks.rank, ranks), _name(0, ranks))
-
-
-def _warn_of_other_contents(name: str, other: object) -> None:
-    say(f"warning: the training or held-out data of {name} differ from those of {other}: {ADVICE}")
+    if differing is not None:
+        names = f"{_name(differing, ranks)} differ from those of {_name(0, ranks)}"
+        raise DataError(f"the training or held-out data of {names}: {ADVICE}")
 
 
 def _refuse_other_samples(changes: Changes | None, name: str) -> None:
@@ -83,14 +81,8 @@ def _refuse_other_samples(changes: Changes | None, name: str) -> None:
     is_different = (changes.gone | changes.relabelled | changes.moved).any() or changes.added.any()
     if is_different or are_many(changes.estimated_replaced, len(changes.match)):
         raise DataError(f"{name} has other data than rank 0: {'; '.join(changes.describe())}: {ADVICE}")
-
-
-def _warn_of_small_changes(changes: Changes, name: str) -> None:
-    phrases = changes.describe()
-    if not np.array_equal(changes.match, np.arange(len(changes.match))):
-        phrases.append("the samples are in another order, so some count twice in an epoch or a score, and others never")
-    if phrases:
-        say(f"warning: {name} has other files than rank 0: {'; '.join(phrases)}: {ADVICE}")
+    if not np.array_equal(changes.match, np.arange(len(changes.match))):  # some would count twice, and others never
+        raise DataError(f"{name} has the samples of rank 0 in another order: {ADVICE}")
 
 
 def _check_sizes_and_classes(task: Task, ranks: Learners) -> None:
@@ -116,9 +108,6 @@ def record_of_job(task: Task, recipe: Recipe, leader: Leader) -> DataRecord | No
     """
 
     def agree(exchange: RecordExchange) -> DataRecord | None:
-        if isinstance(task, ChecksummedTask):
-            exchange.compare(task.checksum_of_contents(), partial(_warn_of_other_contents, f"learner {leader.place}"))
-            return None
         own = task.record_of_run() if isinstance(task, RecordedTask) else None
         exchange.offer(own)
         record = exchange.fetch_if_other()
@@ -132,6 +121,8 @@ def record_of_job(task: Task, recipe: Recipe, leader: Leader) -> DataRecord | No
 
 def checksum_of(task: Task) -> str | None:
     """Return what the learners of an elastic job have in common once they keep to one record."""
+    if isinstance(task, ChecksummedTask):
+        return f"{zlib.crc32(task.checksum_of_contents().encode()):08x}"  # short, for messages
     record = task.record_of_run() if isinstance(task, RecordedTask) else None
     return record.checksum() if record else None
 

@@ -15,7 +15,7 @@ from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 # These decide on the classes, the split and the network, which the weights of a run depend on
-INHERITED: tuple[Legacy, ...] = ("format_13_layouts", "unseeded_task")
+INHERITED: tuple[Legacy, ...] = ("format_13_layouts", "unseeded_task", "leaky_splits")
 COMPARED_BYTES = 2**20
 
 

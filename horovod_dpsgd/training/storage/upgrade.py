@@ -73,7 +73,7 @@ def numbered_recipe(keys: Keys, origin: Path | str) -> Keys:
         20: _recipe_to_20,
         22: _recipe_to_22,
         25: _recipe_to_25,
-        26: _adding(rescale_updates=False, scale_clipping=False),
+        26: _recipe_to_26,
     }
     return _apply(steps, keys, origin)
 
@@ -150,6 +150,21 @@ def _recipe_to_25(keys: Keys) -> Keys:
     return keys
 
 
+def _recipe_to_26(keys: Keys) -> Keys:
+    return {"rescale_updates": False, "scale_clipping": False} | _with_legacy_of_25(keys)
+
+
+def _with_legacy_of_25(keys: Keys) -> Keys:
+    task = keys.get("task")
+    options = keys.get("model_options")
+    is_pretrained = isinstance(options, dict) and options.get("pretrained")
+    if task == "folder" or (task == "cifar10" and is_pretrained):  # the latter also takes other images
+        return _with_legacy(keys, "leaky_splits", "mirrored_images")
+    if task in ("imagenet", "passages", "chat", "whisper"):
+        return _with_legacy(keys, "leaky_splits")
+    return keys
+
+
 def _recipe_in_result(run: Path) -> Keys:
     try:
         return dict(json.loads((run / "result.json").read_text())["config"])
@@ -217,6 +232,7 @@ def elastic_state(state: Keys, left_out: Mapping[str, int]) -> Keys:
         15: partial(_with_upgraded_recipe, _recipe_to_15),
         17: partial(_with_upgraded_recipe, _recipe_to_17),
         22: partial(_with_upgraded_recipe, _recipe_to_22),
+        26: partial(_with_upgraded_recipe, _with_legacy_of_25),
     }
     return _apply(steps, state, "the job's state")
 
