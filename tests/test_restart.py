@@ -40,6 +40,7 @@ def starts(log: Path) -> int:
         ("test $n -ge 3", 3, 0),  # succeeds at the third start
         ("exit 9", 4, 9),  # gives up after three restarts
         ("kill -KILL $$", 4, 137),
+        ("test $n -ge 2 && exit 4; exit 1", 2, 4),  # the run has diverged
         ("exit 2", 1, 2),  # bad input: a restart would not help
         ("test $n -ge 2 && exit 2; exit 1", 4, 2),  # after a restart, 2 may mean that the killed job still holds a lock
         ("test $n -ge 2 && exit 143; exit 1", 2, 143),  # the job was asked to end

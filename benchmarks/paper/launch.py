@@ -109,7 +109,7 @@ class Job:
 
     def resume_argv(self, workspace: Workspace) -> list[str]:
         """Return the arguments that start the job, or resume it if it was interrupted. Divergence is a result here."""
-        return [*self.argv(workspace), "--resume", "auto", "--set", "allow_divergence=true"]
+        return ["--set=allow_divergence=true", *self.argv(workspace), "--resume", "auto"]
 
     def found(self, workspace: Workspace) -> Path | None:
         """Return the folder with the files that reports need, or None if the job has no result."""

@@ -519,7 +519,9 @@ def test_loss_and_score_are_of_normalised_images(cifar):
 
 def test_with_full_decoding_all_views_are_torchvisions(folder):
     Image.fromarray(RNG.integers(0, 256, (1000, 1100, 3), np.uint8)).save(folder / "train/ape/0000.png", "JPEG")
-    found = ImageTask(recipe("folder", folder, data_options={"image_size": 56}, legacy=["full_decoding"]))
+    found = ImageTask(
+        recipe("folder", folder, data_options={"image_size": 56, "flips": True}, legacy=["full_decoding"])
+    )
     listed = class_folders.find(folder / "train")
     images = [listed.read(sample) for sample in range(18)]
     evaluation = v2.Compose([v2.Resize(64), v2.CenterCrop(56), v2.PILToTensor()])
@@ -554,7 +556,8 @@ BATCHES = [[5, 2, 11, 0], [1, 3, 17, 4], [9, 8, 7, 6], [5, 2, 11, 1]]
 @pytest.fixture(params=["in memory", "on disk"])
 def augmented(request, folder):
     """A function that returns a new task at each call."""
-    return lambda **options: task("folder", folder, image_size=16, in_memory=request.param == "in memory", **options)
+    usual = {"image_size": 16, "flips": True, "in_memory": request.param == "in memory"}
+    return lambda **options: task("folder", folder, **usual, **options)
 
 
 def test_a_resumed_run_sees_what_it_would_have_seen(augmented):
@@ -676,11 +679,19 @@ def test_interim_evaluations_are_bounded_and_keep_the_share_of_each_class(folder
 
 
 @pytest.mark.parametrize("options", [{"in_memory": True}, {"min_crop": 1}])
-def test_flips_and_crops_can_be_turned_off(tmp_path, options):
+def test_own_images_are_mirrored_only_on_request_or_in_an_earlier_run(tmp_path, options):
     image = torch.from_numpy(write_folders(tmp_path / "data/train", 1, (16, 16))[0])
     write_folders(tmp_path / "data/val", 1)
-    for flips, expected in ((False, [image]), (None, [image, image.flip(2)])):
-        ((seen, _),) = train_batches(task("folder", tmp_path / "data", image_size=16, flips=flips, **options), [0] * 20)
+    both = [image, image.flip(2)]
+    earlier = ["mirrored_images"]
+    for flips, legacy, expected in (
+        (None, [], [image]),
+        (True, [], both),
+        (None, earlier, both),
+        (False, earlier, [image]),
+    ):
+        keys = {"data_options": options | {"image_size": 16, "flips": flips}, "legacy": legacy}
+        ((seen, _),) = train_batches(ImageTask(recipe("folder", tmp_path / "data", **keys)), [0] * 20)
         assert torch.equal(seen.unique(dim=0), torch.stack(expected).unique(dim=0))
 
 
@@ -703,7 +714,7 @@ def test_first_of_each_class():
 @pytest.mark.parametrize("options", [{}, {"in_memory": True}, {"augment": False}])
 def test_a_run_says_that_it_mirrors_images(folder, caplog, options):
     with caplog.at_level("INFO"):
-        task("folder", folder, image_size=16, **options)
+        task("folder", folder, image_size=16, flips=True, **options)
     assert ("horizontal flips (--set data_options.augment=false" in caplog.text) == options.get("augment", True)
 
 

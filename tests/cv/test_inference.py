@@ -54,6 +54,19 @@ def run(make_run, tmp_path):
     return make_run()
 
 
+@pytest.mark.parametrize(("split", "best_step"), [("val", 2), ("test", 6)])
+def test_the_test_split_does_not_choose_the_best_model(tmp_path, learners, split, best_step):
+    """The held-out images have the wrong labels, so each step makes their loss worse."""
+    for color, other in (("red", "green"), ("green", "red")):
+        write_images(tmp_path / "data/train" / color, color, 8)
+        write_images(tmp_path / "data" / split / other, color, 2)
+    keys = {"task": "folder", "model": "linear", "lr": 0.001, "batch_size": 16, "eval_every": 2}
+    keys |= {"data_dir": tmp_path / "data", "data_options": {"image_size": 8, "augment": False, "workers": 0}}
+    recipe = Recipe(**keys, max_steps=6)
+    run = train(recipe, TASKS["folder"](recipe, True), learners, tmp_path / "run")
+    assert read_result(run)["best"]["step"] == evaluate(run, "--best")["step"] == best_step
+
+
 def test_the_held_out_figures_are_those_of_the_result_also_after_the_data_have_moved(run, tmp_path):
     before, result = files_of(run), read_result(run)
     expected = {"loss": result["heldout"]["loss"], "error_percent": result["heldout"]["error_percent"], "samples": 6}

@@ -219,3 +219,28 @@ def test_an_elastic_job_saves_only_the_adapter_and_peft_loads_it(loaded_python, 
     loaded = peft.PeftModel.from_pretrained(small_model(), tmp_path / "adapter").state_dict()
     torch.testing.assert_close([value for name, value in loaded.items() if ".lora_" in name], list(saved.values()))
     assert all(value.any() for value in saved.values())
+
+
+def test_the_conversations_of_a_user_stay_on_one_side(tmp_path):
+    records = [
+        {"prompt": f"{number % 20} {number}", "completion": "x", "user_id": number % 20} for number in range(100)
+    ]
+    unanswered = {"prompt": "0 0", "completion": "", "user_id": 0}
+    task = chat_task(tmp_path, [unanswered, *records])
+
+    def shared_users(task):
+        train, heldout = ({task.marked(each).split()[0] for each in part} for part in (task.train, task.heldout))
+        return train & heldout
+
+    assert len(task.heldout) == 5 and not shared_users(task)
+    assert shared_users(ChatTask(task.recipe.model_copy(update={"legacy": ["leaky_splits"]})))
+
+
+def test_copies_of_held_out_conversations_are_not_trained_on(tmp_path):
+    recipe = chat_task(tmp_path, COUNTING).recipe
+    recipe.data_dir = tmp_path / "splits"
+    recipe.data_dir.mkdir()
+    write(recipe.data_dir / "train.jsonl", COUNTING)
+    write(recipe.data_dir / "valid.jsonl", COUNTING[:3])
+    assert ChatTask(recipe).samples == 17
+    assert ChatTask(recipe.model_copy(update={"legacy": ["leaky_splits"]})).samples == 20

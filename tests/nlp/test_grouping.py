@@ -36,8 +36,8 @@ def encoder_recipe(folder):
     (folder / "bert/vocab.txt").write_text("\n".join(TOKENS))
     (folder / "data").mkdir()
     rows = [("calm " * words + "gale sea"[: 4 + 4 * (words % 2)], words % 2) for words in range(20)]
-    for name in ("train.csv", "valid.csv"):
-        (folder / "data" / name).write_text(as_csv(rows))
+    (folder / "data/train.csv").write_text(as_csv(rows))
+    (folder / "data/valid.csv").write_text(as_csv([(f"sea {text}", label) for text, label in rows]))
     return Recipe(task="passages", model=f"hf:{folder}/bert", data_dir=folder / "data", lr=1, epochs=1, batch_size=8)
 
 

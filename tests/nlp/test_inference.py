@@ -171,7 +171,9 @@ def test_a_classifier_keeps_its_classes_by_name(make_run, tmp_path, capsys, kind
     transformers.BertModel(config).save_pretrained(tmp_path / "bert")
     write_files(tmp_path, {"bert/vocab.txt": "\n".join(TOKENS)})
     lines = {name: f"{name} " * 4 + "\n" for name in ("ship", "whale")}
-    files = {f"{part}/{name}.txt": line * 9 for part in ("train", "valid") for name, line in lines.items()}
+    files = {f"train/{name}.txt": line * 9 for name, line in lines.items()}
+    longer = "{0} " * (4 if kind == "passages" else 5) + "\n"  # a line that is held out is not trained on
+    files |= {f"valid/{name}.txt": longer.format(name) * 9 for name in lines}
     data, options = write_files(tmp_path / "data", files), {"class_files": kind, "block_size": 6, "max_length": 6}
     run = make_run("passages", data, f"hf:{tmp_path}/bert", options, model_options={"lora_rank": rank})
     assert assert_figures_of_result(run)["confusion"] == [[9, 0], [0, 9]]

@@ -30,7 +30,7 @@ def test_jobs_with_a_result_are_not_run_again_and_interrupted_ones_are_resumed(t
     assert [name_of(command) for command in started] == ["new"]
     assert started[0][:3] == ["start", "5", "times"]
     assert started[0][-6:-2] == ["--log-every", "7", "--output", str(tmp_path / "runs/new")]
-    assert started[0][-2:] == ["--resume", "auto"]
+    assert started[0][-2:] == ["--resume", "auto"] and "--set=allow_divergence=true" in started[0]
     for name in ("done", "new"):
         assert runs.load(tmp_path / "keep" / name).result == runs.load(tmp_path / "runs" / name).result
 

@@ -13,7 +13,8 @@ from horovod_dpsgd import Topology
 from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.training import Recipe, Task
-from horovod_dpsgd.training.config.command_recipe import recipe_of
+from horovod_dpsgd.training.config import job_recipe
+from horovod_dpsgd.training.config.command_recipe import kept_by_job, recipe_of
 from horovod_dpsgd.training.micro_batches import MicroBatches
 from horovod_dpsgd.training.storage import upgrade
 from horovod_dpsgd.training.storage.data_record import DataRecord, Part, file_digest
@@ -54,6 +55,21 @@ def test_a_run_resumes_by_its_own_command(command):
         command(f"{resume} --set legacy=[class_folders_only]")
 
 
+def test_a_run_on_own_images_keeps_its_length_its_flips_and_its_folder(tmp_path):
+    recipes = REPOSITORY / "benchmarks/cv/recipes"
+    words = ["--recipe", "fine-tune-resnet", "--output", str(tmp_path), "--resume", "auto"]
+    new = recipe_of([*words, "--max-steps", "80"], recipes)
+    stored = new.model_dump(mode="json", exclude={"min_steps", "allow_divergence"}) | {"format": 25}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored))
+    resumed = recipe_of(words, recipes)
+    assert (resumed.total_steps(50_000), resumed.legacy) == (80, ["leaky_splits", "mirrored_images"])
+    assert "mirrored_images" not in recipe_of(["--init-from", str(tmp_path)], recipes).legacy
+
+    continued = new.model_copy(update=kept_by_job(tmp_path))  # as an elastic job does without --resume
+    assert upgrade.elastic_state({"format": 25, "recipe": stored}, {})["recipe"]["legacy"] == continued.legacy
+    assert job_recipe.default_folder("job", continued) == job_recipe.default_folder("job", new)
+
+
 def test_a_run_of_whisper_keeps_its_batch_and_its_loss(tmp_path):
     recipes = REPOSITORY / "benchmarks/asr/recipes"
     words = ["--recipe", "fine-tune-whisper", "--output", str(tmp_path), "--resume", "auto"]
@@ -61,13 +77,13 @@ def test_a_run_of_whisper_keeps_its_batch_and_its_loss(tmp_path):
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored))
     resumed = recipe_of(words, recipes)
     resumed.fit_batch(ranks=16, samples=270)
-    assert (resumed.batch_size, resumed.legacy) == (64, ["untrained_language_token"])
+    assert (resumed.batch_size, resumed.legacy) == (64, ["untrained_language_token", "leaky_splits"])
     assert upgrade.elastic_state({"format": 16, "recipe": stored}, {})["recipe"]["legacy"] == resumed.legacy
 
 
 @pytest.mark.parametrize("recipe", ["", "--recipe mine"])
 def test_init_from_keeps_what_decides_on_classes_and_splits(command, recipe):
-    assert command(f"{recipe} --init-from old").legacy == ["format_13_layouts", "unseeded_task"]
+    assert command(f"{recipe} --init-from old").legacy == ["format_13_layouts", "unseeded_task", "leaky_splits"]
     assert command(f"{recipe} --init-from old --set legacy=[]").legacy == []
 
 

@@ -125,3 +125,13 @@ def test_a_long_line_in_pieces_takes_little_memory(path):
     _, most = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert most < 8 * text_files.PIECE
+
+
+@pytest.mark.parametrize("cell", ["-1", "+2", "-3.7", "-3,7", "-.5", "-1.5E-3", "-5 %", "-", "++", "a=1"])
+def test_a_plain_number_needs_no_apostrophe(cell):
+    assert text_files.spreadsheet_text(cell) == cell
+
+
+@pytest.mark.parametrize("cell", ["=1", "-1+1", "+1-A1", "-e1", "@1", "\t-1", "-1\n=2", " =1"])
+def test_a_formula_gets_an_apostrophe(cell):
+    assert text_files.spreadsheet_text(cell) == f"'{cell}"

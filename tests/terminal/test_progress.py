@@ -1,5 +1,6 @@
 """Without a terminal, progress is printed in whole lines, also while a part of the work takes long."""
 
+import logging
 import time
 from unittest import mock
 
@@ -7,6 +8,7 @@ import pytest
 from conftest import HUNG
 from tqdm import tqdm
 
+from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal import progress
 
 
@@ -96,3 +98,14 @@ def test_much_short_work_is_not_silent(monkeypatch, capsys):
             bar.update(2)
         text += capsys.readouterr().err
     assert "piece: " in text
+
+
+def test_control_characters_are_spelled_out_in_all_output(capsys):
+    label = "é\x1b[2K\x9b\u202e"
+    shown = r"é\x1b[2K\x9b\u202e"
+    progress.say(label)
+    progress.show(f"{label}\udcff")
+    assert capsys.readouterr() == (f"{shown}\\udcff\n", f"{shown}\n")
+    assert str(DataError(label)) == progress.EscapingFormatter().format(logging.makeLogRecord({"msg": label})) == shown
+    with progress.bar(label) as bar:
+        assert shown in str(bar)

@@ -152,7 +152,8 @@ def test_a_refused_host_leaves_no_recipe_behind(loaded_python, tmp_path):
 
 
 def test_divergence_is_a_result(elastic, tmp_path):
-    elastic("--learners=2", TRAIN, *SHORT, "--lr=1e30", "--output", tmp_path)
+    done = elastic("--learners=2", TRAIN, *SHORT, "--lr=1e30", "--output", tmp_path, status=4)
+    assert "a new learner" not in done.stderr
     result = runs.load(tmp_path).result
     assert (result["ended"], result["steps"]) == ("diverged", 10)
 

@@ -8,9 +8,11 @@ import pytest
 import torch
 import yaml
 from conftest import REPOSITORY, find_program, slow
+from support import image_layouts
 
 from horovod_dpsgd import training
 from horovod_dpsgd.terminal import command_line
+from horovod_dpsgd.terminal.command_line import DIVERGED
 
 pytestmark = pytest.mark.mpi
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
@@ -137,22 +139,26 @@ def test_all_learners_together_see_the_same_data_whatever_their_number(mpirun, t
 
 def test_divergence_is_a_result_and_no_crash(mpirun, tmp_path):
     run = ["--algo", "dpsgd", "--synthetic", "--lr", 1e30, "--max-steps", 200, "--checkpoint-every", 10]
-    mpirun(2, TRAIN, *run, "--output", tmp_path)
+    mpirun(2, TRAIN, *run, "--output", tmp_path, status=DIVERGED)
     ended = result(tmp_path)
     assert not list(tmp_path.glob("checkpoints/step-*")), "a diverged run must save no checkpoint"
     assert ended["diverged"]
     assert ended["diverged_at_step"] < ended["steps"] < 200
-    again = mpirun(2, TRAIN, "--output", tmp_path, "--resume", "auto")
+    again = mpirun(2, TRAIN, "--output", tmp_path, "--resume", "auto", status=DIVERGED)
     assert f"already ended, after {ended['steps']} steps" in again.stdout, "a missing checkpoint is no error here"
     assert result(tmp_path) == ended
 
 
 def test_a_run_that_has_not_learned_yet_can_be_gone_on_with(mpirun, tmp_path):
-    slow = [TRAIN, "--synthetic", "--lr", 1e-6, "--output", tmp_path, "--resume", "auto"]
-    end = mpirun(1, *slow, "--max-steps", 110).stdout
+    data = image_layouts.write(tmp_path / "data", "{label}/{id}.png")
+    images = ["--data-dir", data, "--set=task=folder", "--set=data_options={image_size: 8, in_memory: true}"]
+    slow = [TRAIN, *images, "--set=model=linear", "--batch-size=36", "--lr", 1e-9]
+    slow += ["--output", tmp_path / "run", "--resume", "auto"]
+    end = mpirun(1, *slow, "--max-steps", 110, status=DIVERGED).stdout
     assert "110 steps, no better than guessing since step 0" in end
-    mpirun(1, *slow, "--max-steps", 115)
-    assert result(tmp_path)["steps"] == 115
+    mpirun(1, *slow, "--max-steps", 115, "--set=allow_divergence=true")
+    ended = result(tmp_path / "run")
+    assert (ended["steps"], ended["diverged"]) == (115, True)
 
 
 @pytest.mark.parametrize(("algo", "n"), [("dpsgd", 2), ("ssgd", 2), slow("dpsgd", 16)])

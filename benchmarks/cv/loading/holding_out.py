@@ -5,7 +5,6 @@ from dataclasses import replace
 import numpy as np
 
 from benchmarks.common.loading import groups, splits, untrained
-from benchmarks.common.wording import abridged
 from benchmarks.cv.loading.image_files import ImageFiles, joined
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training.storage.data_record import TrainedSamples, are_complete, is_among
@@ -73,16 +72,13 @@ def without_trained(
 
 
 def without_copies(train: ImageFiles, heldout: ImageFiles) -> ImageFiles:
-    """Return the training images that are not held out too. Raises DataError if that leaves a class without any."""
+    """Return the training images that are not held out too.
+
+    A class that has no others keeps its copies, as in a smoke test. The task warns about them.
+    """
     is_copy = is_among(train.digests, heldout.digests)
+    is_copy &= np.isin(train.labels, train.labels[~is_copy])
     if not is_copy.any():
         return train
-    kept = train.select(~is_copy)
-    lost = [train.classes[label] for label in np.setdiff1d(train.labels, kept.labels)]
-    if lost:
-        raise DataError(
-            f"all training images of {abridged(lost)} are copies of held-out ones ({heldout.source}): hold out other "
-            "images, or let the run choose some with --set data_options.heldout_fraction=0.1"
-        )
     remark = f"left out {is_copy.sum():,} training images that are copies of held-out ones"
-    return replace(kept, remarks=(*kept.remarks, remark))
+    return replace(train.select(~is_copy), remarks=(*train.remarks, remark))

@@ -145,3 +145,15 @@ def test_a_skipped_name_is_no_formula(tmp_path):
         writer.skip(name, "no audio")
     writer.finish(1)
     assert (tmp_path / "skipped.tsv").read_text() == "'=1+1\tno audio\n'@a\tno audio\na-b\tno audio\n"
+
+
+def test_a_column_of_patients_stands_for_the_speakers(tmp_path):
+    rows = "".join(f"{number}.wav,word {number},p{number % 10}\n" for number in range(60))
+    data = write(tmp_path, {"metadata.csv": f"file,text,patient_id\n{rows}"}, " ".join(f"{n}.wav" for n in range(60)))
+
+    def held_out_patients(**keys):
+        heldout = corpora.find(data, None, None, **keys)["heldout"]
+        return len({int(spoken.words[1]) % 10 for spoken in heldout})
+
+    assert held_out_patients() == 1
+    assert held_out_patients(columns={"speaker": ""}) == held_out_patients(rules=rules.FORMAT_25) > 1

@@ -347,8 +347,20 @@ def test_copies_and_groups_stay_on_one_side(data):
         return set(train) & set(heldout)
 
     assert on_both_sides(1, find_copies=False) and not on_both_sides(1)
-    assert on_both_sides(4) and not on_both_sides(4, group_column="patient_id")
-    assert "group_column=patient_id" in find(data)[0].remarks[0]
+    assert on_both_sides(4, group_column="")
+    assert not on_both_sides(4) and not on_both_sides(4, group_column="patient_id")
+    assert "the same patient_id stay on one side" in find(data)[0].remarks[0]
+
+    earlier = layouts.find_parts(data, legacy=["leaky_splits"])
+    assert contents(earlier[1]) == contents(find(data, group_column="")[1])
+    assert "the scores too good" in earlier[0].remarks[0]
+
+
+def test_copies_of_a_validation_split_are_not_trained_on(data):
+    write(data, "{split}/{label}/{id}.png")
+    append(data / "train/car/again.png", png(30))
+    assert [len(part.files) for part in find(data)] == [30, 10]
+    assert len(layouts.find_parts(data, legacy=["leaky_splits"])[0].files) == 31
 
 
 def test_without_copies_the_names_alone_decide():

@@ -8,6 +8,8 @@ from conftest import error_line
 from support.inference_commands import evaluate, train
 from support.labelled_texts import ROWS, TOKENS, as_csv
 
+from benchmarks.nlp.encoder_task import DataOptions
+from benchmarks.nlp.labelled_task import find_files, new_parts
 from benchmarks.nlp.loading import labelled
 from benchmarks.nlp.tasks import classification
 from horovod_dpsgd import export
@@ -77,11 +79,47 @@ def test_columns_are_selected_by_number_with_or_without_a_header(tmp_path, heade
     assert sorted(train + heldout) == sorted(days("1", "2"))
 
 
-def test_a_group_is_pointed_out_and_stays_on_one_side_if_it_is_named(tmp_path):
+def parts_of_run(folder, files, legacy=(), **options):
+    """Writes the files, and returns the training and the held-out samples of a new run."""
+    load(folder, files)
+    recipe = Recipe(task="passages", model="bert", lr=1, batch_size=1, epochs=1, legacy=legacy)
+    options = DataOptions(**options)
+    found, reader = find_files(folder, recipe, options, None, print)
+    parts, _ = new_parts(found, reader, recipe, options, None)
+    return parts[:2]
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_grouped"),
+    [
+        ({}, True),
+        ({"group_column": "USER_ID"}, True),
+        ({"group_column": ""}, False),
+        ({"legacy": ["leaky_splits"]}, False),
+    ],
+)
+def test_the_texts_of_a_user_stay_on_one_side(tmp_path, keys, is_grouped):
     rows = [(f"{user} {day}", "ab"[day % 2], user) for user in range(20) for day in range(6)]
-    assert "group_column=user_id" in load(tmp_path, {"a.csv": as_csv(rows, ("text", "label", "user_id"))})[3][-1]
-    parts = load(tmp_path, {}, group="user_id")[:2]
-    assert [len({text.split()[0] for text, _ in part}) for part in parts] == [18, 2]
+    parts = parts_of_run(tmp_path, {"a.csv": as_csv(rows, ("text", "label", "user_id"))}, **keys)
+    users = [len({text.split()[0] for text, _ in part}) for part in parts]
+    assert (users == [18, 2]) == is_grouped
+
+
+def test_a_text_that_all_users_have_written_does_not_join_them(tmp_path):
+    rows = [{"text": f"{user} {day}", "label": day % 2, "user": user} for user in range(20) for day in range(6)]
+    rows += [{"text": "thanks", "label": 0, "user": user} for user in range(20)] + [{"text": "anonymous", "label": 1}]
+    parts = parts_of_run(tmp_path, {"a.jsonl": "\n".join(map(json.dumps, rows))})
+    train, heldout = ({text.split()[0] for text, _ in part} for part in parts)
+    assert len(train) > len(heldout) > 1 and not train & heldout
+
+
+def test_copies_of_held_out_texts_are_not_trained_on(tmp_path):
+    rows = days("calm", "gale")
+    files = {"train.csv": as_csv(rows), "dev.csv": as_csv([rows[0], ("Day  1", "calm"), ("night", "gale")])}
+    assert parts_of_run(tmp_path, files)[0] == rows[2:]
+    assert parts_of_run(tmp_path, files, ["leaky_splits"])[0] == rows
+    line = error_line(DataError, parts_of_run, tmp_path, {"dev.csv": as_csv(rows[::2])})
+    assert "all training texts of calm are copies" in line
 
 
 def test_the_splits_have_the_names_of_those_of_images(tmp_path):
@@ -256,14 +294,18 @@ def task(tmp_path):
     transformers.BertModel(config, add_pooling_layer=False).save_pretrained(tmp_path / "bert")
     (tmp_path / "bert/vocab.txt").write_text("\n".join(TOKENS))
     lines = {"calm": "calm\n\ncalm sea calm sea\ncalm sea\n", "gale": "gale", "sea": "sea"}
-    load(tmp_path / "data", {f"{part}/{name}.txt": text for name, text in lines.items() for part in ("train", "val")})
+    others = {f"val/{name}.txt": text.replace(name, f"{name} gale") for name, text in lines.items()}
+    load(tmp_path / "data", {f"train/{name}.txt": text for name, text in lines.items()} | others)
     usual = {"task": "passages", "model": f"hf:{tmp_path}/bert", "data_dir": tmp_path / "data", "lr": 1, "epochs": 1}
     usual |= {"batch_size": 2, "data_options": {"class_files": "auto"}}
     return lambda **keys: classification(Recipe(**usual | keys))
 
 
 def test_evaluations_during_training_read_a_subset_and_the_last_one_reads_all(task, tmp_path, learners, capsys):
-    load(tmp_path / "long", {name: as_csv(days("calm", "gale")) for name in ("train.csv", "dev.csv")})
+    load(
+        tmp_path / "long",
+        {"train.csv": as_csv([("calm", "calm"), ("gale", "gale")]), "dev.csv": as_csv(days("calm", "gale"))},
+    )
     keys = {"data_dir": tmp_path / "long", "data_options": {"interim_samples": 6}, "eval_every": 1}
     made, seen = task(**keys), []
     assert "evaluations during training use 6 of the 24 held-out texts" in capsys.readouterr().err

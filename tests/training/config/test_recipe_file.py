@@ -382,3 +382,14 @@ def test_a_valid_recipe_comes_back_equal_and_its_rates_stay_in_bounds(folder, ke
     highest = max(recipe.lr, recipe.warmup_from)
     for step in (0, 1, recipe.warmup - 1, recipe.warmup, steps // 2, steps - 1):
         assert -1e-12 * highest <= schedule(max(step, 0)) <= highest * (1 + 1e-12)
+
+
+@pytest.mark.parametrize("name", ["nlp/fine-tune-encoder", "nlp/fine-tune-gpt2", "nlp/text-cpu", "cv/fine-tune-resnet"])
+def test_a_recipe_for_own_data_sees_all_of_them_and_takes_enough_steps(name):
+    program, name = name.split("/")
+    recipes = REPOSITORY / "benchmarks" / program / "recipes"
+    recipe = recipe_file.load(name, recipes, {})
+    assert recipe.total_steps(1000 * recipe.batch_size) >= 1000
+    assert recipe.total_steps(recipe.batch_size) > 2 * recipe.warmup
+    for length in ("max_steps", "epochs"):
+        assert recipe_file.load(name, recipes, {length: 2}).total_steps(recipe.batch_size) == 2

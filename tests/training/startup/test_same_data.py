@@ -81,12 +81,12 @@ def test_equal_copies_pass_silently_and_one_damaged_file_with_a_warning(capsys):
     assert capsys.readouterr().err.startswith("warning: rank 1 on b has other files")
 
 
-def start(network, own, stored_run=None, kind=Found):
+def start(network, own, stored_run=None):
     """Returns a future of the record that this learner has to take."""
     recipe = Recipe(task="pets", model="mlp", lr=1, batch_size=2, epochs=1)
     recipe.stored_run = stored_run
     leader = SimpleNamespace(place=network.status.place, call=lambda work: work(SimpleNamespace(network=network)))
-    return in_thread(same_data.record_of_job, kind(own), recipe, leader)
+    return in_thread(same_data.record_of_job, Found(own), recipe, leader)
 
 
 def add(job):
@@ -116,21 +116,12 @@ def test_the_record_of_a_resuming_learner_reaches_an_older_one_and_then_a_late_o
         assert "learner 3 has other data than the job: 60 of 120" in error_line(DataError, other.result, PATIENCE)
 
 
-def test_another_checksum_is_a_warning(capsys):
+def test_another_text_is_refused():
     check_second_rank(record().checksum(), Text)
-    assert not capsys.readouterr().err
-    check_second_rank("another", Text)
-    assert "data of rank 1 on b differ from those of rank 0 on a" in capsys.readouterr().err
+    line = error_line(DataError, check_second_rank, "another", Text)
+    assert "data of rank 1 on b differ from those of rank 0 on a" in line
+    assert same_data.checksum_of(Text("one")) != same_data.checksum_of(Text("another")), "an elastic job compares it"
 
 
-def test_elastic_learners_compare_checksums_without_waiting_for_each_other(monkeypatch):
-    lines = []
-    monkeypatch.setattr(same_data, "say", lines.append)
-    with Networks(3) as job:
-        networks = [add(job) for _ in range(3)]
-        for network, checksum in zip(networks, ["same", "same", "another"], strict=True):
-            assert not lines
-            assert start(network, checksum, kind=Text).result(PATIENCE) is None
-        until(lambda: len(lines) >= 3)
-    assert len(lines) == 3
-    assert all("learner 2" in line for line in lines)
+def test_the_same_samples_in_another_order_are_refused():
+    assert "in another order" in error_line(DataError, check_second_rank, record(train=range(99, -1, -1)))
