@@ -4,6 +4,7 @@ import csv
 import json
 import runpy
 import shutil
+from itertools import permutations
 
 import numpy as np
 import pytest
@@ -57,10 +58,10 @@ def run(make_run, tmp_path):
 @pytest.mark.parametrize(("split", "best_step"), [("val", 2), ("test", 6)])
 def test_the_test_split_does_not_choose_the_best_model(tmp_path, learners, split, best_step):
     """The held-out images have the wrong labels, so each step makes their loss worse."""
-    for color, other in (("red", "green"), ("green", "red")):
+    for color, other in permutations(list(COLORS)[:2]):
         write_images(tmp_path / "data/train" / color, color, 8)
         write_images(tmp_path / "data" / split / other, color, 2)
-    keys = {"task": "folder", "model": "linear", "lr": 0.001, "batch_size": 16, "eval_every": 2}
+    keys = {"task": "folder", "model": "mlp", "lr": 0.001, "batch_size": 16, "eval_every": 2}
     keys |= {"data_dir": tmp_path / "data", "data_options": {"image_size": 8, "augment": False, "workers": 0}}
     recipe = Recipe(**keys, max_steps=6)
     run = train(recipe, TASKS["folder"](recipe, True), learners, tmp_path / "run")

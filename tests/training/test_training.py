@@ -151,9 +151,9 @@ def test_divergence_is_a_result_and_no_crash(mpirun, tmp_path):
 
 def test_a_run_that_has_not_learned_yet_can_be_gone_on_with(mpirun, tmp_path):
     data = image_layouts.write(tmp_path / "data", "{label}/{id}.png")
-    images = ["--data-dir", data, "--set=task=folder", "--set=data_options={image_size: 8, in_memory: true}"]
-    slow = [TRAIN, *images, "--set=model=linear", "--batch-size=36", "--lr", 1e-9]
-    slow += ["--output", tmp_path / "run", "--resume", "auto"]
+    images = ["--data-dir", data, "--set=task=folder", "--set=data_options={image_size: 8, workers: 0}"]
+    slow = [TRAIN, *images, "--recipe=cifar10-cpu", "--set=model=mlp", "--warmup=0", "--batch-size=36"]
+    slow += ["--lr", 1e-9, "--output", tmp_path / "run", "--resume", "auto"]
     end = mpirun(1, *slow, "--max-steps", 110, status=DIVERGED).stdout
     assert "110 steps, no better than guessing since step 0" in end
     mpirun(1, *slow, "--max-steps", 115, "--set=allow_divergence=true")
