@@ -70,7 +70,10 @@ def test_optimizers_come_and_go_without_growth(loaded_python, tmp_path, pml, net
 
 @jobs("ob1", ONE_NETWORK)
 def test_the_main_command_learns_mnist(loaded_python, tmp_path, pml, networks, soak):
-    run([loaded_python, str(REPOSITORY / "benchmarks/cv/mnist.py")], HUNG, 0)  # the hosts cannot download it
+    fetch = run([loaded_python, str(REPOSITORY / "benchmarks/cv/mnist.py")], HUNG, None)  # the hosts cannot download it
+    if "error: no MNIST in the cache" in fetch.stderr:
+        pytest.skip(fetch.stderr.splitlines()[-1])
+    assert fetch.returncode == 0, fetch.stderr
     length = () if soak else ("--max-steps", 120, "--batch-size", 400)
     program = (loaded_python, TRAIN, "--algo", "dpsgd", *length, "--output", tmp_path)
     output = under_ucx(pml, networks, *program, each=2 if soak else 1)
