@@ -79,7 +79,6 @@ if __name__ == "__main__":
     stream, validation = read(args.text)
     torch.manual_seed(0)
     model = GPT()
-    best = args.folder / "best.pt"
     optimizer = dpsgd.DecentralizedOptimizer(  # 2: one wrapper for both optimizers
         muon_and_adamw(model), model, asynchronous=True, compression="auto"
     )
@@ -107,10 +106,8 @@ if __name__ == "__main__":
                 validation_loss = model(validation).item()
                 if optimizer.is_first:
                     print(f"step {optimizer.steps_taken}: validation loss {validation_loss:.3f}", flush=True)
-                    # The best loss is in the file, because a variable would die with its learner
-                    if not best.exists() or validation_loss < torch.load(best)["loss"]:
-                        save({"model": model.state_dict(), "loss": validation_loss}, best)
+                optimizer.keep_best(args.folder / "best.pt", validation_loss)  # 7: on every disk
 
-    with optimizer.averaged():  # 7: the final model is the mean, too
+    with optimizer.averaged():  # 8: the final model is the mean, too
         if optimizer.is_first:
             save(model.state_dict(), args.folder / "model.pt")

@@ -11,7 +11,7 @@ import secrets
 import shutil
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -132,17 +132,15 @@ def warn_if_lost_at_requeue(folder: Path, learners: Learners) -> None:
 
 def broadcast_file(path: Path, source: int, learners: Learners) -> Iterator[bytearray]:
     """Yield the file of rank `source` on all ranks, in at least one piece. Collective: each must take all pieces."""
-    is_source = learners.rank == source
-    size = learners.broadcast(path.stat().st_size if is_source else None, source)
-    for start in range(0, max(size, 1), PIECE_BYTES):
-        piece = bytearray(min(PIECE_BYTES, size - start))
-        if is_source:
-            with path.open("rb") as file:
-                file.seek(start)
-                file.readinto(piece)
-        if piece:
-            learners.broadcast_(torch.frombuffer(piece, dtype=torch.uint8), source)
-        yield piece
+    with path.open("rb") if learners.rank == source else nullcontext() as file:  # once, since it may be replaced
+        size = learners.broadcast(file and os.fstat(file.fileno()).st_size, source)
+        for start in range(0, max(size, 1), PIECE_BYTES):
+            piece = bytearray(min(PIECE_BYTES, size - start))
+            if learners.broadcast(file and file.readinto(piece), source) < len(piece):
+                raise MachineError(f"{path} on {learners.hosts[source]} has become shorter while it was being sent")
+            if piece:
+                learners.broadcast_(torch.frombuffer(piece, dtype=torch.uint8), source)
+            yield piece
 
 
 def _who_sees(path: Path, learners: Learners) -> list[bool]:

@@ -31,6 +31,7 @@ from horovod_dpsgd.pytorch import devices, never_compiled, process_groups, scale
 from horovod_dpsgd.pytorch.combined import CombinedOptimizer, members_of
 from horovod_dpsgd.pytorch.state import is_called_by_dcp
 from horovod_dpsgd.script import choice, horovod_compat, lifetime, mean
+from horovod_dpsgd.script.checkpoints.best_model import BestModel
 from horovod_dpsgd.script.checkpoints.checkpoint import Checkpoint
 from horovod_dpsgd.script.checks.validation import LocalUpdates, check_arguments, warn_if_merged
 from horovod_dpsgd.script.elastic import run as elastic_run
@@ -224,6 +225,7 @@ class DecentralizedOptimizer(Wrapper):
 
         self._run = _make_run(self.participant, job, asynchronous)
         self._run.local_checkpoints = local_checkpoints and kind != "ssgd"
+        self._best_models: dict[Path, BestModel] = {}
         self._script_check: ElasticScriptCheck | None = None
         if is_elastic and replica.counterparts.size > 1:
             self._script_check = ElasticScriptCheck(self.participant, self._run.registered)
@@ -484,7 +486,13 @@ class DecentralizedOptimizer(Wrapper):
             self._run.register(thing)
 
     def checkpointing(
-        self, folder: str | os.PathLike[str], every: int, omit_frozen: bool = False, keep: int = 2, minutes: Minutes = 0
+        self,
+        folder: str | os.PathLike[str],
+        every: int,
+        omit_frozen: bool = False,
+        keep: int = 2,
+        minutes: Minutes = 0,
+        resume_step: int | None = None,
     ) -> AbstractContextManager[None]:
         """Resume from the checkpoint in `folder`, and keep it up to date while the `with` block trains. Collective.
 
@@ -498,12 +506,35 @@ class DecentralizedOptimizer(Wrapper):
             every: The number of steps between two checkpoints.
             omit_frozen: Leave a large frozen base model, as with LoRA, out of the checkpoints of an elastic job. A
                 fixed group always does.
-            keep: The number of most recent checkpoints to keep, or 0 for all.
+            keep: The number of most recent checkpoints to keep, or 0 for all. That of an early stop always stays.
             minutes: Also save when the last checkpoint is this old. `"auto"` is five minutes, or longer if saving would
                 take more than 2 % of the time. 0 disables it.
+            resume_step: Go back to the checkpoint of this step, and move the later ones to a subfolder. A run does so
+                only once, so a restart with the same value resumes from the newest checkpoint.
         """
         self._run.omits_frozen = omit_frozen
-        return Checkpoint(self._run, Path(folder), every, keep, minutes).kept()
+        return Checkpoint(self._run, Path(folder), every, keep, minutes, resume_step).kept()
+
+    def keep_best(self, path: str | os.PathLike[str], loss: float) -> bool:
+        """Keep the model with the run's lowest `loss` in a file, on every host's disk. Collective.
+
+        Call it inside `averaged()`. The file holds a dictionary with `"model"`, `"loss"` and `"step"`. A disk that has
+        missed the best model receives a copy. A file of another run is renamed.
+
+        Args:
+            path: The file. Its folder is created if needed.
+            loss: The figure of the present model, which is averaged over the ranks. Negate one such as an accuracy.
+
+        Returns:
+            Whether this model is the best so far.
+        """
+        if not self.participant.skips.passes.is_paused:
+            raise RuntimeError("keep_best() saves the mean: call it inside `with optimizer.averaged():`")
+        path = Path(path).expanduser().absolute()
+        if path not in self._best_models:
+            self._best_models[path] = BestModel(self._run, path)
+        with self._run.everyone.inside("keep_best()"):
+            return self._best_models[path].update(float(loss))
 
     def averaged(self, *others: mean.Weights) -> AbstractContextManager[None]:
         """Inside the block the model holds the mean of all learners' weights and BatchNorm statistics. Collective.

@@ -59,6 +59,7 @@ class TrainingRun:
         omits_frozen: Whether the checkpoints of an elastic job leave out a large frozen base.
         awaits_mean: Whether a signal that has had its local checkpoint takes effect only after the mean is saved, too.
         on_step: If set, it is called when a step begins, with the job's step at the last call and now.
+        final_checkpoints: The files with which earlier `checkpointing()` blocks of this process have ended.
         before_training: Functions that are called once, when an elastic script has set everything up.
     """
 
@@ -73,6 +74,7 @@ class TrainingRun:
         self.progress = participant.state_sync.progress
         self.registered: list[Any] = []
         self.on_step: Callable[[int, int], None] | None = None
+        self.final_checkpoints: set[Path] = set()
         self.before_training: list[Callable[[], None]] = []
         self._unclaimed: list[Any] = []  # loaded states of objects that the script has yet to register
         self._optional: set[int] = set()  # the indices in `registered` of the objects given to `register_optional`

@@ -3,12 +3,11 @@
 Each format lists what its disks hold, and `choose` answers without touching them: **of this run's intact checkpoints,
 the newest wins.** What a disk lacks means nothing, since nobody can tell a deleted checkpoint from a lost disk.
 
-A thorough check reads a whole checkpoint. So a caller may list one as intact, check it only once it is chosen, and
-choose again if it is damaged.
+A thorough check reads a whole checkpoint. So `choose_checked` takes them for intact, and checks only those it chooses.
 """
 
-from collections.abc import Hashable, Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from horovod_dpsgd.errors import DataError
@@ -108,6 +107,20 @@ def choose(held: Iterable[Held], hosts: Sequence[str], step: int | None = None) 
         saves.setdefault((each.recency, each.save), []).append(each)
     parts = max(saves.values(), key=_preference)
     return Chosen(tuple(parts), rewinds, tuple(each for each in held if _is_abandoned(each, rewinds)))
+
+
+def choose_checked(
+    held: Iterable[Held], hosts: Sequence[str], damaged: Callable[[Chosen], Collection[Held]], step: int | None = None
+) -> Chosen | None:
+    """Like `choose`, but it chooses again for as long as `damaged`, which checks a choice, names new ones."""
+    held = list(held)
+    while True:
+        chosen = choose(held, hosts, step)
+        rejected = damaged(chosen) if chosen else ()
+        checked = [replace(each, is_intact=False) if each in rejected else each for each in held]
+        if checked == held:
+            return chosen
+        held = checked
 
 
 def describe(held: Iterable[Held], hosts: Sequence[str], disks: Iterable[int] = ()) -> str:

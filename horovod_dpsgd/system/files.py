@@ -8,6 +8,7 @@ import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from itertools import count
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -67,6 +68,12 @@ def is_half_moved(folder: Path) -> bool:
 
 def _marker(folder: Path) -> Path:
     return folder.parent / f".{folder.name}.incomplete"  # outside the folder, so that it can be created first
+
+
+def free_name(path: Path) -> Path:
+    """Return a name such as best-earlier-1.pt, for a file that must make way."""
+    names = (path.with_name(f"{path.stem}-earlier-{number}{path.suffix}") for number in count(1))
+    return next(name for name in names if not os.path.lexists(name))
 
 
 def write_whole(path: Path, content: str | bytes) -> None:

@@ -2,17 +2,23 @@
 
 The newest `keep` that were requested stay: by a number of steps or minutes, by a signal, or by the end of the run.
 Those of the default clock are temporary: the next checkpoint replaces them, and they displace no requested one.
+Those from which the user goes back to an earlier step are never deleted, but set aside.
 """
 
 import errno
 import logging
 import os
-from collections.abc import Callable, Mapping
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
+from horovod_dpsgd.system.files import move_folder, sync
 from horovod_dpsgd.system.once import Once
 
-_warn_once = Once(logging.getLogger(__name__).warning)
+log = logging.getLogger(__name__)
+_warn_once = Once(log.warning)
 
 
 def surplus(older: Mapping[Path, bool], keep: int, is_temporary: bool) -> list[Path]:
@@ -28,7 +34,8 @@ def surplus(older: Mapping[Path, bool], keep: int, is_temporary: bool) -> list[P
         kept = kept[: keep if is_temporary else keep - 1]
     if is_temporary and not kept and keep != 1:
         kept = list(older)[:1]  # in case the new one gets damaged
-    return [path for path in older if path not in kept]
+    spared = set(kept)
+    return [path for path in older if path not in spared]
 
 
 def delete(path: Path, remove: Callable[[Path], object] = Path.unlink) -> None:
@@ -42,3 +49,20 @@ def delete(path: Path, remove: Callable[[Path], object] = Path.unlink) -> None:
         return
     except OSError as error:
         _warn_once("warning: the old checkpoint %s is not deleted: %s", path, error.strerror or error, subject=path)
+
+
+def set_aside(checkpoints: Sequence[Path], reason: str) -> Path:
+    """Move some of a folder's checkpoints to where no start finds them, and return that place. Raises OSError."""
+    folder = checkpoints[0].parent
+    remaining = [path for path in checkpoints if path.exists()]  # learners that share the folder may do this at once
+    places = (folder / f"abandoned-{number}" for number in count(1))
+    place = next(each for each in places if not any((each / path.name).exists() for path in remaining))
+    for path in remaining:
+        place.mkdir(exist_ok=True)
+        move = move_folder if path.is_dir() else Path.rename
+        with suppress(FileNotFoundError):
+            move(path, place / path.name)
+    sync(folder)
+    if remaining:
+        log.warning("%d checkpoint(s) on %s are now in %s: %s", len(remaining), socket.gethostname(), place, reason)
+    return place

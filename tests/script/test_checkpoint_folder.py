@@ -11,6 +11,8 @@ import pytest
 import torch
 
 from horovod_dpsgd.errors import DataError, MachineError
+from horovod_dpsgd.formats import FORMAT
+from horovod_dpsgd.script.checkpoints import listing
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
@@ -141,3 +143,33 @@ def test_the_files_of_another_run_are_neither_deleted_nor_taken_for_ones_own(tmp
     assert steps_in(tmp_path) == [5, 7, 8] and "another run" in caplog.text
     save(opened(tmp_path, job="resumed"), 9)
     assert steps_in(tmp_path) == [8, 9]
+
+
+def test_a_save_reads_no_earlier_checkpoint(tmp_path, monkeypatch):
+    save(opened(tmp_path, job="earlier"), 1, 2)
+    folder = CheckpointFolder(tmp_path, "a", keep=0)
+    folder.load(0)
+    monkeypatch.setattr(listing, "damage", lambda path, **_: pytest.fail(f"{path} is read"))
+    save(folder, 3, 4, 5)
+    assert steps_in(tmp_path) == [1, 2, 3, 4, 5]
+
+
+def of_run(run, step):
+    return {"step": step, "optimizer": {"decentralized": {"format": FORMAT, "progress": {"run": run}}}}
+
+
+def test_two_runs_in_a_folder_are_refused_unless_one_elastic_job_has_saved_both(tmp_path):
+    first, second = opened(tmp_path), opened(tmp_path)
+    first.save(of_run(1, 5), 5)
+    second.save(of_run(2, 6), 6)
+    assert CheckpointFolder(tmp_path, "b").load(0)["step"] == 6
+    CheckpointFolder(tmp_path, "b").save(of_run(3, 7), 7)
+    with pytest.raises(DataError, match="different runs"):
+        opened(tmp_path)
+
+
+def test_a_run_that_takes_over_a_folder_sets_its_checkpoints_aside(tmp_path):
+    opened(tmp_path).save(of_run(1, 5), 5)
+    opened(tmp_path, job="b").save(of_run(2, 5), 5)
+    assert steps_in(tmp_path / "abandoned-1") == [5]
+    assert CheckpointFolder(tmp_path, "c").load(0)["job"] == "b"

@@ -1,12 +1,15 @@
 """Mistakes that one learner can show: a merged adapter, unscaling twice, and a second start after `break`."""
 
+import math
 from contextlib import closing
+from itertools import repeat
 
 import pytest
 import torch
 from torch import nn
 
 import horovod_dpsgd as dpsgd
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.integrations.mean import Mean
 from horovod_dpsgd.script.checks import frozen_base
 
@@ -112,3 +115,40 @@ def test_only_a_run_that_has_stopped_early_says_so(tmp_path, caplog):
 
     assert not has_warned(4, stop=4) and not has_warned(10, stop=6)
     assert has_warned(10) and not has_warned(12)
+
+
+def saved_steps(folder):
+    return [torch.load(path)["step"] for path in sorted(folder.glob("checkpoint-*.pt"))]
+
+
+@pytest.mark.parametrize(("length", "kept"), [(99, [3, 10, 11]), (None, [3, 10, 11]), ("reached", [10, 11])])
+def test_a_checkpoint_stays_if_the_script_may_have_stopped_early_with_it(tmp_path, length, kept):
+    for stop in (3, 11):
+        with wrapped(nn.Linear(1, 1)) as optimizer, optimizer.checkpointing(tmp_path, every=2):
+            steps = optimizer.intervals(stop if length == "reached" else length, range(9), 1) if length else repeat([0])
+            for interval in steps:
+                for _ in interval:
+                    optimizer.step()
+                if optimizer.steps_taken == stop:
+                    break
+    assert saved_steps(tmp_path) == kept
+
+
+def test_a_block_for_each_epoch_keeps_no_more_checkpoints(tmp_path):
+    with wrapped(nn.Linear(1, 1)) as optimizer:
+        for _ in range(5):
+            with optimizer.checkpointing(tmp_path, every=100):
+                optimizer.step()
+    assert saved_steps(tmp_path) == [4, 5]
+
+
+def test_the_best_model_is_a_mean_and_must_be_saved_somewhere(tmp_path):
+    (tmp_path / "file").touch()
+    with wrapped(nn.Linear(1, 1)) as optimizer:
+        with pytest.raises(RuntimeError, match=r"inside `with optimizer.averaged"):
+            optimizer.keep_best(tmp_path / "best.pt", 1)
+        with optimizer.averaged():
+            losses = [math.nan, 2, 2, torch.tensor(-1.0), 0]
+            assert [optimizer.keep_best(tmp_path / "best.pt", loss) for loss in losses] == [0, 1, 0, 1, 0]
+            with pytest.raises(MachineError, match="best model cannot be saved"):
+                optimizer.keep_best(tmp_path / "file/best.pt", 1)

@@ -173,6 +173,7 @@ FOUND_BEFORE_THE_LEARNERS_START = {
     "unknown key": ({"nonsense": 1}, "unknown key 'nonsense'"),
     "unknown task": ({"task": "nonsense"}, "unknown task 'nonsense'"),
     "resume without output": (["--resume"], "--resume needs --output"),
+    "a step of nothing": (["--resume-step=0"], "--resume-step needs --resume"),
     "an average of nothing": (["--resume-average"], "--resume-average needs --resume"),
     "a topology for ssgd": (["--algo", "ssgd", "--topology", "ring"], "--topology applies to dpsgd and adpsgd"),
     "another resume": (["--resume", "never", "--output", "x"], "invalid choice: 'never'"),

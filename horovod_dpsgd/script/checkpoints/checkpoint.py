@@ -26,9 +26,11 @@ from horovod_dpsgd.pytorch import timeline
 from horovod_dpsgd.pytorch.state import with_versions
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checkpoints.disks import GroupFolder
-from horovod_dpsgd.script.checkpoints.folder import TEMPORARY, CheckpointFolder
+from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
+from horovod_dpsgd.script.checkpoints.listing import OF_FIXED_GROUP, PERMANENT, STOPPED_EARLY, TEMPORARY
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
+from horovod_dpsgd.system.checkpoint_choice import Chosen
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 
 log = logging.getLogger(__name__)
@@ -44,6 +46,8 @@ class _ElasticRun(Protocol):
     def read_checkpoint(self, read: Callable[[], Any]) -> Any: ...
 
     def first_checkpoint(self) -> dict[str, Any] | None: ...
+
+    def require_equal(self, values: dict[str, Any]) -> None: ...
 
 
 def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callable[[], object]) -> bool | None:
@@ -66,14 +70,25 @@ def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callabl
 class Checkpoint:
     """Resumes a script's run, and decides when and how it is saved. See `DecentralizedOptimizer.checkpointing`."""
 
-    def __init__(self, run: TrainingRun, folder: Path, every: int, keep: int = 2, minutes: Minutes = 0) -> None:
+    def __init__(
+        self,
+        run: TrainingRun,
+        folder: Path,
+        every: int,
+        keep: int = 2,
+        minutes: Minutes = 0,
+        resume_step: int | None = None,
+    ) -> None:
         if not isinstance(every, int) or every < 1:
             raise ValueError(f"every is a number of steps, 1 or more, not {every!r}")
         if not isinstance(keep, int) or keep < 0:
             raise ValueError(f"keep is a number of checkpoints, or 0 for all, not {keep!r}")
         if minutes != "auto" and not (isinstance(minutes, int | float) and minutes >= 0):
             raise ValueError(f'minutes is a number, 0 or more, or "auto", not {minutes!r}')
+        if not isinstance(resume_step, int | None):
+            raise ValueError(f"resume_step is the step of a checkpoint, or None, not {resume_step!r}")
         self._run = run
+        self._resume_step = resume_step
         self._every = every
         self._keep = keep
         self._minutes = minutes
@@ -86,8 +101,9 @@ class Checkpoint:
         self._problem: str | None = None  # why this learner's last write has failed
         self._left_to_other = 0  # the batch count of the last checkpoint, if another learner was to write it
         self._saved_classes: list[str] = []
-        self._has_stopped_early = False  # whether the script has left its loop before the last step
+        self._final_labels: dict[str, bool] = {}  # which the checkpoint at the end of the block gets
         self._is_temporary = False  # whether only the default clock has asked for the current save
+        self._has_checkpoint = False  # whether the run has loaded or saved one
         self._checked = 0  # how many registered objects have been checked
         run.on_step = _not_entered
 
@@ -96,7 +112,7 @@ class Checkpoint:
         run = self._run
         run.on_step = None
         with self._learners.inside("checkpointing()"):
-            is_resumed = self._resume()
+            is_resumed = self._has_checkpoint = self._resume()
             first_step = run.step
         run.stop_at((first_step // self._every + 1) * self._every)
         self._at_start = survey(self._trained_tensors())  # infinities that belong to the model, as in a mask
@@ -122,7 +138,11 @@ class Checkpoint:
                     "nothing was trained: %s holds a run that has ended. A new run needs its own folder",
                     self._folder.path,
                 )
-            self._has_stopped_early = run.step < run.progress.last_step
+            # A repeated command may train on from an early stop. The length of a loop of the script's own is unknown
+            if run.step < run.progress.last_step:
+                self._final_labels = {PERMANENT: True, STOPPED_EARLY: True}
+            elif not run.progress.last_step:
+                self._final_labels = {PERMANENT: True}
             self._is_temporary = False
             run.require_confirmation()
             if not self._is_saved_already(first_step):
@@ -161,15 +181,18 @@ class Checkpoint:
         is_elastic = isinstance(learners, ElasticLearners)
         job = cast(ElasticLearners, learners).leader.options.job if is_elastic else learners.broadcast(uuid.uuid4().hex)
         self._folder = CheckpointFolder(self._path, job, learner, run.min_learners, self._keep)
+        self._folder.outdated = run.final_checkpoints  # the script itself has gone on from them
 
         def read_own() -> Any:
             self._folder.prove()
-            return self._folder.load(run.progress.batches)
+            state = self._folder.load(run.progress.batches, self._resume_step)
+            return _with_rewinds(state, self._folder.chosen)
 
         if is_elastic:
             return cast(_ElasticRun, run).read_checkpoint(read_own)
         self._group = GroupFolder(self._folder, learners, learner, learners.rank == 0 or run.local_checkpoints)
-        return self._group.load(run.progress.batches)
+        state = self._group.load(run.progress.batches, self._resume_step)
+        return _with_rewinds(state, self._group.chosen)
 
     def _resume(self) -> bool:
         """Return whether a checkpoint was loaded. Collective."""
@@ -182,15 +205,36 @@ class Checkpoint:
         self._saved_classes = state["registered_classes"] if state else []
         self._check_registered()
         if state:
+            state["optimizer"][DECENTRALIZED]["progress"]["rewinds"] = state["rewinds"]
             run.load_checkpoint(state)
-        if state and state.get("stopped_early") and run.step == state["step"] and run.is_first:
-            log.warning(
-                "the run in %s had ended early, at step %d. It now trains on, and will replace its final "
-                "checkpoint. A new run needs its own folder",
-                self._path,
-                run.step,
-            )
+            self._keep_other_runs_out()
+        run.participant.state_sync.name_run()
+        chosen = (self._group or self._folder).chosen
+        if chosen and chosen.abandoned:  # only now, when nothing can refuse the checkpoint any more
+            (self._group or self._folder).set_aside_abandoned(chosen)
+        if state:
+            self._report(state)
         return bool(state)
+
+    def _report(self, state: dict[str, Any]) -> None:
+        """Say so if the script may not expect to continue from this checkpoint."""
+        run = self._run
+        step = state["step"]
+        lines = []
+        if self._resume_step not in (None, step):
+            lines.append(f"has gone back to step {self._resume_step} before, so it resumes from step {step}")
+        if state.get(STOPPED_EARLY):
+            lines.append(f"had ended early, at step {step}. That checkpoint stays, but the run now trains on")
+        if lines and run.step == step and run.is_first:
+            log.warning("the run in %s %s. A new run needs its own folder", self._path, ", and ".join(lines))
+
+    def _keep_other_runs_out(self) -> None:
+        """Let no two learners of an elastic job join if their checkpoints are of different runs."""
+        progress = self._run.progress
+        if self._group is None and progress.run:
+            run = "run of the checkpoints (move the folder away on the host whose run you do not want)"
+            rewinds = "history of going back (give the same resume_step on all hosts)"
+            cast(_ElasticRun, self._run).require_equal({run: progress.run, rewinds: list(progress.rewinds)})
 
     def _regroup_for(self, state: dict[str, Any]) -> bool:
         """Take the options of a checkpoint, and return whether they have formed other learners. Collective."""
@@ -216,6 +260,8 @@ class Checkpoint:
             self._signals.wants_save |= not self._folder.has_checkpoint(self._left_to_other)
             self._left_to_other = 0
         run = self._run
+        if step >= self._every or self._has_checkpoint:
+            self._keep_other_runs_out()  # in each step, since parts of a job that began apart take one name
         is_periodic = step // self._every > last // self._every
         self._is_temporary = False
         has_saved = run.is_local_save_due(self._signals)
@@ -226,6 +272,7 @@ class Checkpoint:
         run.stop_at((step // self._every + 1) * self._every)
         if not (asked or is_periodic):
             return
+        self._has_checkpoint = True
         is_requested = is_periodic or self._signals.wants_save or asked is Asked.END
         self._is_temporary = self._minutes == "auto" and not is_requested
         with self._signals.saving(), timeline.section("saving"):
@@ -337,7 +384,8 @@ class Checkpoint:
         optimizer["state"] = map_state(lambda x: x if torch.is_tensor(x) else copy.deepcopy(x), optimizer["state"])
         model = getattr(self._run.replica, "sharded_model", self._run.algorithm.model)
         about = {"step": self._run.step, "model": with_versions(optimizer[DECENTRALIZED]["model"], model)}
-        about |= {"stopped_early": True} if self._has_stopped_early else {}
+        about |= self._final_labels
+        about |= {OF_FIXED_GROUP: True} if self._group else {}
         about |= {TEMPORARY: True} if self._is_temporary else {}
         return about | state | {"registered_classes": self._registered_classes()}
 
@@ -346,8 +394,8 @@ class Checkpoint:
             path = save(state, batches)
             if path:
                 self._run.note_checkpoint(path, state["step"])
-            if path and self._group:
-                self._group.note_saved(batches)
+            if path and PERMANENT in state:
+                self._run.final_checkpoints.add(path)
         except (CheckpointError, OSError) as error:  # a full disk must not end a run that can be saved later
             return self._fail(state["step"], str(error))
         return True
@@ -369,6 +417,11 @@ class Checkpoint:
 
     def _registered_classes(self) -> list[str]:
         return [type(thing).__name__ for thing in self._run.registered]
+
+
+def _with_rewinds(state: Any, chosen: Chosen | None) -> Any:
+    """Add the steps to which the run has gone back, with that of this start."""
+    return state | {"rewinds": chosen.rewinds} if state and chosen else None
 
 
 def _not_entered(_last: int, _step: int) -> None:

@@ -11,39 +11,34 @@ which Mountpoint for S3 offers only on S3 Express.
 
 import logging
 import os
-import pickle
 import re
 import shutil
+import socket
 import uuid
-from collections.abc import Iterable
+from collections.abc import Collection, Sequence
 from contextlib import suppress
-from functools import cache
 from itertools import product
 from pathlib import Path
 from typing import Any
 
 import torch
 
-from horovod_dpsgd import upgrade
 from horovod_dpsgd.errors import DataError, MachineError
 from horovod_dpsgd.script.checkpoints import local_files
-from horovod_dpsgd.system import retention, witness
-from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
+from horovod_dpsgd.script.checkpoints.listing import NAME, TEMPORARY, UNREADABLE, Label, Labels, is_mean, unreadable
+from horovod_dpsgd.system import retention
+from horovod_dpsgd.system.checkpoint_choice import Chosen, Held, NoneIntact, choose_checked
+from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, write_state
 
 log = logging.getLogger(__name__)
 
-NAME = re.compile(r"checkpoint-(?P<count>\d+)\.pt")
 PARTIAL = re.compile(r"\.(checkpoint|learner-\d+)-(?P<count>\d+)\.pt\.\w+")
 CLAIM = re.compile(r"\.claim-(?P<count>\d+)")
 PROBE = ".probe-"  # begins the name of the folder in which `prove` works
-TEMPORARY = "temporary"  # a key that only the checkpoints of the default clock have: see `retention`
-MALFORMED = (RuntimeError, EOFError, pickle.UnpicklingError)
-UNREADABLE = (OSError, *MALFORMED)  # what torch.load raises
-DISK_ERROR = "{} cannot be read. Check the disk, and try again: {}"
 
 
-class NoneIntact(DataError):
-    """A folder has checkpoints, but all are damaged."""
+class _Replaced(DataError):
+    """Another learner has deleted a file since it was listed, so there is a newer one."""
 
 
 class CheckpointFolder:
@@ -56,18 +51,25 @@ class CheckpointFolder:
         keep: How many means stay, or local files of each learner (0: all).
 
     Attributes:
-        loaded: The files that `load` has last read.
+        loaded: The files that `read` has last loaded.
+        problems: By name, what is wrong with each file that was found to be damaged.
+        chosen: What `load` has chosen.
+        outdated: Permanent checkpoints that `keep` may delete all the same.
     """
 
     def __init__(self, path: Path, job: str, learner: int = 0, min_learners: int = 1, keep: int = 2) -> None:
         self.path = path
         self.loaded: list[Path] = []
+        self.problems: dict[str, str] = {}
+        self.chosen: Chosen | None = None
+        self.outdated: Collection[Path] = ()
         self._job = job
         self._learner = learner
         self._min_learners = min_learners
         self._keep = keep
         self._at_start: set[Path] = set()
-        self._is_temporary = cache(_is_temporary)  # with keep=0 there may be thousands of files
+        self._held: list[Held] = []
+        self._labels = Labels()
 
     def prove(self) -> None:
         """Create the folder, and save, find and delete a tiny checkpoint. Raises MachineError if that fails."""
@@ -87,63 +89,118 @@ class CheckpointFolder:
         if not is_found:
             raise MachineError(f"a new checkpoint is not listed in {self.path}: mount it without a cache of listings")
 
-    def load(self, batches: int, may_skip_all: bool = False) -> Any:
-        """Return the newest intact checkpoint, or None if none has a batch count above `batches`.
+    def listed(self, disk: int = 0) -> list[Held]:
+        """Return the checkpoints in the folder, which `read` may still find to be damaged. Raises DataError."""
+        files = self._files(local_files.NAME, NAME)
+        self._at_start = set(files)
+        self._held, self.problems = self._labels.list_anew(files, disk)
+        return self._held
+
+    def load(self, batches: int, step: int | None = None) -> Any:
+        """Return the checkpoint that this folder alone would resume from, unless it has at most `batches`.
 
         Args:
-            may_skip_all: Whether the run has a state from elsewhere. Otherwise one must be intact, if there are any.
+            step: The step to go back to. An empty folder ignores it, since another learner has the run.
         """
-        self._check_formats()
-        damaged: dict[Path, str] = {}
         state = None
-        while state is None:
-            files = self._files(local_files.NAME, NAME)
-            self._at_start = set(files)
-            newer = [path for path, count in files.items() if count > batches and path not in damaged]
-            if not newer:
-                break
-            own = local_files.newest_by_learner(newer) if local_files.NAME.fullmatch(newer[-1].name) else {}
-            candidates = {newer[-1], *own.values()}
+
+        def read(chosen: Chosen) -> list[Held]:
+            nonlocal state
+            state = self.read(chosen, held) if is_wanted(chosen, batches, step) else None
+            return [each for each in held if each.path.name in self.problems]
+
+        while True:
+            held = self.listed()
+            self.chosen = None
             try:
-                # The others' files tell which belong together. Only those that are loaded are read whole
-                problems = _problems(candidates, with_tensors=False)
-                if not problems:
-                    chosen = self._choose(newer[-1], own)
-                    problems = _problems(chosen)
-                    if not problems:
-                        state = _read(chosen)
-                        self.loaded = chosen
-                damaged |= problems
-            except UNREADABLE as error:
-                if all(map(os.path.lexists, candidates)):  # else a newer one has just replaced it
-                    if isinstance(error, OSError):
-                        raise DataError(DISK_ERROR.format(self.path, error)) from None
-                    raise DataError(f"{newer[-1]} cannot be loaded. Delete it to train without it: {error}") from None
-        if damaged and state is None and not (batches or may_skip_all):
-            problem = "; ".join(damaged.values())
-            raise NoneIntact(f"{problem}. No checkpoint is intact: delete them to start from step 0")
-        for path, problem in damaged.items():
-            log.warning("%s. It is renamed to *.damaged, and the run resumes without it", problem)
+                self.chosen = choose_checked(held, [socket.gethostname()], read, step if held else None)
+            except _Replaced:
+                continue
+            except NoneIntact:
+                if not batches:
+                    raise NoneIntact(self.why_none_is_intact()) from None
+            self.rename_damaged(self.chosen)
+            return state
+
+    def read(self, chosen: Chosen, held: list[Held]) -> Any:
+        """Return this learner's state from a checkpoint. If files are damaged, add them to `problems` and return None.
+
+        Args:
+            held: What some rank has `listed` in this folder. It includes a part of the choice.
+        """
+        newest = next(self.path / each.path.name for each in held if each in chosen.parts)
+        names = {each.path.name for each in held if each not in chosen.abandoned} - self.problems.keys()
+        usable = [self.path / name for name in names]
+        try:
+            files = [newest] if is_mean(newest) else self._local_files(newest, usable)
+            problems = {path.name: damage(path) for path in files}
+            self.problems |= {name: problem for name, problem in problems.items() if problem}
+            if any(problems.values()):
+                return None
+            self.loaded = files
+            return _read(files)
+        except UNREADABLE as error:
+            if all(map(os.path.lexists, usable)):
+                raise unreadable(newest, error) from None
+            raise _Replaced(f"checkpoints were deleted from {self.path} while they were being read") from None
+
+    def _local_files(self, newest: Path, usable: list[Path]) -> list[Path]:
+        """Return the local files whose mean this learner resumes from."""
+        by_learner = local_files.newest_by_learner(usable)
+        files = local_files.saved_with(newest, by_learner.values())
+        if self._labels[newest].is_of_fixed_group:
+            # It saves at one step. Other files are left from a time when other learners had this disk
+            saves = {path: (self._labels[path].job, self._labels[path].step) for path in files}
+            files = [path for path in files if saves[path] == saves[newest]]
+        return local_files.to_resume_from(files, by_learner.get(self._learner), self._min_learners)
+
+    def why_none_is_intact(self) -> str:
+        damaged = "; ".join(map(self._describe_damage, self.problems))
+        return damaged and f"{damaged}. No checkpoint is intact: start over in another folder"
+
+    def _describe_damage(self, name: str) -> str:
+        return f"{self.path / name} cannot be loaded, because it is damaged ({self.problems[name]})"
+
+    def rename_damaged(self, chosen: Chosen | None) -> None:
+        """Rename the damaged files that the run resumes without, or they would keep it from saving."""
+        least = chosen.first.age[0] if chosen else 0
+        for path in [each.path for each in self._held if each.path.name in self.problems and each.age[0] >= least]:
+            log.warning(
+                "%s. It is renamed to *.damaged, and the run resumes without it", self._describe_damage(path.name)
+            )
             try:
                 with suppress(FileNotFoundError):  # another learner has renamed it
                     path.rename(f"{path}.damaged")
             except OSError as error:
                 raise DataError(f"{path} is damaged, and cannot be renamed: {error.strerror}") from None
-        return state
+            self._forget([path])
 
-    def _choose(self, newest: Path, by_learner: dict[int, Path]) -> list[Path]:
-        """Return the files that this learner loads.
+    def set_aside_abandoned(self, chosen: Chosen) -> None:
+        """Move this folder's checkpoints from which the user has gone back. Raises MachineError."""
+        abandoned = {(each.disk, each.path) for each in chosen.abandoned}
+        own = [each.path for each in self._held if (each.disk, each.path) in abandoned]
+        try:
+            if own:
+                self._set_aside(own, f"the run has gone back to step {chosen.rewinds[-1]}")
+        except OSError as error:
+            raise MachineError(f"cannot move the later checkpoints in {self.path}: {error.strerror}") from None
 
-        Args:
-            by_learner: The local checkpoints, unless `newest` is a mean.
-        """
-        if not by_learner:
-            return [newest]
-        files = local_files.saved_with(newest, by_learner.values())
-        if not local_files.decentralized_part(peek(newest))["progress"].get("run"):
-            # A fixed group saves at one step. Other files are left from a time when other learners had this disk
-            files = [path for path in files if _save_of(path) == _save_of(newest)]
-        return local_files.to_resume_from(files, by_learner.get(self._learner), self._min_learners)
+    def _set_aside_other_runs(self, state: dict[str, Any]) -> None:
+        """Keep the folder's run from being deleted, if another has taken its place before that had any checkpoint."""
+        run = Label.of(state, str(self.path)).run
+        others = [each.path for each in self._held if each.run not in ("", run)]
+        if run and others:
+            self._set_aside(others, "they are of another run than the one that saves there now")
+
+    def _set_aside(self, paths: Sequence[Path], reason: str) -> None:
+        retention.set_aside(paths, reason)
+        self._forget(paths)
+
+    def _forget(self, paths: Sequence[Path]) -> None:
+        """Call it for files that have been moved, since new ones may get their names."""
+        self._held = [each for each in self._held if each.path not in paths]
+        self._at_start -= set(paths)
+        self._labels.forget(paths)
 
     def read_again(self, names: list[str]) -> Any:
         """Return what another rank has `loaded` from this folder, and has thereby checked; None if that fails."""
@@ -152,20 +209,6 @@ class CheckpointFolder:
         except UNREADABLE as error:  # a network file system may not show them yet
             log.debug("%s will be received from another rank: %s", names, error)
             return None
-
-    def note_saved(self, batches: int) -> None:
-        """Remember a save beyond its file, for `was_deleted`."""
-        witness.note_saved(self.path, self._job, batches)
-
-    def was_deleted(self, job: str | None, batches: int) -> bool:
-        """Return whether a checkpoint that this folder lacks was saved here, and has not been put aside as damaged."""
-        return batches <= witness.last_saved(self.path, job or "") and not any(self.path.glob("*.damaged"))
-
-    def discard_after(self, batches: int) -> None:
-        """Rename the checkpoints with a greater count, so that no start finds them. Raises OSError."""
-        for path, count in self._files(local_files.NAME, NAME).items():
-            if count > batches:
-                path.rename(f"{path}.discarded")
 
     def _mean_file(self, batches: int) -> Path:
         return self.path / f"checkpoint-{batches:012d}.pt"
@@ -183,6 +226,7 @@ class CheckpointFolder:
     def save(self, state: dict[str, Any], batches: int) -> Path | None:
         """Write a mean. Returns its file, or None if this job has one as recent. Raises CheckpointError or OSError."""
         try:
+            self._set_aside_other_runs(state)
             path = self._save_mean(state, batches)
         finally:
             self._delete(CLAIM, batches)
@@ -192,6 +236,7 @@ class CheckpointFolder:
 
     def save_local(self, state: dict[str, Any], batches: int) -> Path:
         """Write this learner's own state, and return its file. Raises CheckpointError or OSError."""
+        self._set_aside_other_runs(state)
         files = self._files(local_files.NAME)
         prefix = f"learner-{self._learner}-"
         foreign = [path for path in files if self._is_of_another_run(path)]
@@ -200,18 +245,21 @@ class CheckpointFolder:
         older = [path for path, count in files.items() if count < batches and path.name.startswith(prefix)]
         for path in self.path.glob(f".{prefix}*"):
             retention.delete(path)
-        requested = [path for path in older if not self._is_temporary(path)]
+        requested = [path for path in older if not self._labels[path].is_temporary]
         if 0 < self._keep <= len(requested):  # what is older still was left by learners that have gone
             self._delete(local_files.NAME, files[requested[-self._keep]] - 1)
         return self._write(self.path / local_files.file_name(self._learner, batches), state, older)
 
     def _write(self, path: Path, state: dict[str, Any], older: list[Path]) -> Path:
         """Write a file, and delete those of the `older` ones that are not kept. The newest of these is the last."""
-        are_temporary = {old: self._is_temporary(old) for old in reversed(older)}
+        deletable = [old for old in older if not self._labels[old].is_permanent or old in self.outdated]
+        are_temporary = {old: self._labels[old].is_temporary for old in reversed(deletable)}
         surplus = retention.surplus(are_temporary, self._keep, TEMPORARY in state)
         for old in set(surplus) - set(older[-1:]):  # first, so that the disk needs no room for one more
             retention.delete(old)
-        write_state(path, state | {"job": self._job}, must_load=True)
+        state = state | {"job": self._job}
+        write_state(path, state, must_load=True)
+        self._labels.note(path, state)
         for old in set(surplus) & set(older[-1:]):
             retention.delete(old)
         return path
@@ -242,21 +290,7 @@ class CheckpointFolder:
         return any(count >= batches for count in self._files(NAME).values())
 
     def _is_of_another_run(self, path: Path) -> bool:
-        try:
-            return path not in self._at_start and peek(path).get("job") != self._job
-        except UNREADABLE:  # it has just been deleted, or it is damaged
-            return False
-
-    def _check_formats(self) -> None:
-        """Raise DataError for a file of a newer format, even an outdated one, which a save would delete."""
-        for path in self._files(local_files.NAME, NAME):
-            try:
-                # `load` reports what is wrong with a file itself, if it needs that one
-                with suppress(FileNotFoundError, PermissionError, *MALFORMED):
-                    if not damage(path, with_tensors=False):
-                        upgrade.optimizer_state(peek(path).get("optimizer", {}), str(path))
-            except OSError as error:
-                raise DataError(DISK_ERROR.format(self.path, error)) from None
+        return path not in self._at_start and self._labels[path].job not in (None, self._job)
 
     def _files(self, *patterns: re.Pattern[str]) -> dict[Path, int]:
         """Return the matching files with their batch counts: the oldest first, and equal ones by their pattern."""
@@ -265,21 +299,9 @@ class CheckpointFolder:
         return dict(sorted(counts.items(), key=lambda item: item[1]))
 
 
-def _is_temporary(path: Path) -> bool:
-    try:
-        return not damage(path, with_tensors=False) and TEMPORARY in peek(path)
-    except UNREADABLE:  # it has just been deleted
-        return False
-
-
-def _problems(paths: Iterable[Path], with_tensors: bool = True) -> dict[Path, str]:
-    found = {path: damage(path, with_tensors) for path in paths}
-    return {path: f"{path} cannot be loaded, because it is damaged ({why})" for path, why in found.items() if why}
-
-
-def _save_of(path: Path) -> tuple[str | None, int]:
-    state = peek(path)
-    return state.get("job"), state["step"]
+def is_wanted(chosen: Chosen, batches: int, step: int | None) -> bool:
+    """Return whether to load the choice, if the script has a state with this batch count already."""
+    return chosen.first.age[0] > batches or chosen.first.step == step
 
 
 def _read(paths: list[Path]) -> Any:

@@ -1,5 +1,7 @@
 """Record how far a run has come, in terms that stay valid when it resumes with another number of learners."""
 
+from typing import Any
+
 from horovod_dpsgd.script.warnings import log
 
 SAVED = ("batches", "size", "epoch_steps", "epoch_batches", "offset", "read")
@@ -17,6 +19,7 @@ class Progress:
         offset: Added to the step, it gives the position in the epochs. It is 0 unless `size` has changed.
         read: The batches of the current pass over the loader that finished steps have used.
         run: A random number that all states of one run share, also across resumes. 0 until the run has a name.
+        rewinds: The steps to which the user has sent the run back.
         pending, taken: Not saved. The batches that this process has read since its last step, and in its current pass.
         own_steps: Not saved. The steps that this process has taken.
         last_step: Not saved. The step at which the script's current `epochs()` or `intervals()` would end.
@@ -26,14 +29,19 @@ class Progress:
     def __init__(self, size: int) -> None:
         self._learners = self.size = size
         self.batches = self.epoch_steps = self.epoch_batches = self.offset = self.read = self.run = 0
+        self.rewinds: tuple[int, ...] = ()
         self.pending = self.taken = self.own_steps = self.last_step = 0
         self.began_at: int | None = None
 
-    def state_dict(self) -> dict[str, int]:
-        return {name: getattr(self, name) for name in SAVED} | ({"run": self.run} if self.run else {})
+    def state_dict(self) -> dict[str, Any]:
+        state = {name: getattr(self, name) for name in SAVED}
+        optional = {"run": self.run, "rewinds": self.rewinds}
+        return state | {name: value for name, value in optional.items() if value}
 
-    def load_state_dict(self, state: dict[str, int]) -> None:
-        vars(self).update({name: state[name] for name in SAVED}, run=state.get("run", self.run))
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        vars(self).update({name: state[name] for name in SAVED})
+        self.run = state.get("run", self.run)
+        self.rewinds = tuple(state.get("rewinds", ()))
 
     def note_step(self, batches: int) -> None:
         """Count a finished step.

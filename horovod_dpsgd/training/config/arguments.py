@@ -97,6 +97,12 @@ def parser(
         action="store_true",
         help="with --resume: if the number of ranks has changed, start all from the mean of the saved ones",
     )
+    add(
+        "--resume-step",
+        type=int,
+        metavar="STEP",
+        help="with --resume: go back to this checkpoint, once, and set the later ones aside",
+    )
     add("--eval-every", type=int, metavar="STEPS", help="evaluate, and keep the best model (0: only at the end)")
     add("--log-every", type=int, metavar="STEPS", help="write the training loss to metrics.jsonl and TensorBoard")
     add("--checkpoint-every", type=int, metavar="STEPS", help="save a checkpoint at this interval (0: never)")

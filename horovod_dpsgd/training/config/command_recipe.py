@@ -20,7 +20,8 @@ from horovod_dpsgd.training.storage import earlier_runs
 from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
-NOT_KEYS = ("recipe", "output", "resume", "resume_average", "set")  # all other options set the key of their name
+# All other options set the key of their name
+NOT_KEYS = ("recipe", "output", "resume", "resume_average", "resume_step", "set")
 NEW_CHAT_VERSION: Final = 3  # of a new run that names none
 
 
@@ -40,6 +41,12 @@ def read_recipe(
     """
     if args.resume_average and not args.resume:
         raise RecipeError("--resume-average needs --resume")
+    if args.resume_step is not None and not args.resume:
+        raise RecipeError("--resume-step needs --resume")
+    if args.resume_step is not None and is_elastic():
+        raise RecipeError(
+            "--resume-step needs a fixed group. In an elastic job, move the later checkpoints away on every host"
+        )
     if args.resume and args.output is None:
         raise RecipeError("--resume needs --output, the folder of the run to resume")
     nothing_there = args.resume == "auto" and (of_job is None or not os.path.exists(args.output / CONFIG))

@@ -24,7 +24,7 @@ from horovod_dpsgd.training.startup import batch_norm, device, disk, kernels, sa
 from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage import best_model, earlier_runs, other_disks, run_folder
+from horovod_dpsgd.training.storage import best_model, earlier_runs, going_back, other_disks, run_folder
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, proof, search
 from horovod_dpsgd.training.storage.export import base_files, model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
@@ -53,11 +53,17 @@ def prepare(
     disks = Disks.find(folder, ranks)
     if not disks.is_shared:
         _open_other_disks(folder, recipe, disks, bool(args.resume), is_elastic=bool(leader))
-    manifest = None
+    found = None
     if args.resume and not leader:
         ranks_by_learner = members(recipe, learners.node_of)
-        manifest = search.for_job(folder / "checkpoints", disks, say, args.resume_average, ranks_by_learner)
+        found = search.for_job(
+            folder / "checkpoints", disks, say, args.resume_average, ranks_by_learner, args.resume_step
+        )
         other_disks.describe_run(folder, disks)
+    manifest = found.manifest if found else None
+    goes_back = found is not None and found.goes_back
+    if args.resume_step is not None and not goes_back and ranks.rank == 0:
+        say(f"the run has gone back to step {args.resume_step} before, so it resumes from its newest checkpoint")
     if not leader:
         keeps_learners = manifest is not None and manifest.fits(members(recipe, learners.node_of))
         topology_choice.reopen_on_other_hosts(recipe, learners, keeps_learners)
@@ -74,12 +80,14 @@ def prepare(
         say(f"the global batch size is {change}, to suit {learners.size} ranks (--batch-size sets another)")
     if not leader:
         check_consistency(learners, recipe)  # now with the modules that the task has imported
-        if args.resume and _has_ended(folder, recipe, task, manifest, disks):
+        if args.resume and not goes_back and _has_ended(folder, recipe, task, manifest, disks):
             if manifest and manifest.data and task.continues(manifest.data):
                 disks.by_keepers(partial(_restore_files, folder, recipe, task))
             return None
-        _begin_on_disks(folder, recipe, disks)
-    trainer = Trainer(recipe, task, learners, folder, manifest, requests, disks)
+    with going_back.setting_aside(folder, found, disks):
+        if not leader:
+            _begin_on_disks(folder, recipe, disks)
+        trainer = Trainer(recipe, task, learners, folder, manifest, requests, disks)
     if recipe.amp:
         kernels.check_recurrent_layers(trainer.model, warn_once)
     disks.by_keepers(partial(base_files.store, folder, recipe))
@@ -207,11 +215,7 @@ def _open_other_disks(folder: Path, recipe: Recipe, disks: Disks, resume: bool, 
     if recipe.shard_model or is_elastic:
         who = "the ranks of an elastic learner" if is_elastic else "the checkpoints of shard_model"
         raise RecipeError(f"{problem}: {who} need --output on a shared file system")
-    is_new = other_disks.is_new_run(folder, disks)
-    disks.by_keepers(lambda: _claim(folder, resume or is_new) if ranks.rank else None)
-    if is_new:
-        is_copy = ranks.rank > 0 and run_folder.has_recipe(folder)
-        disks.by_keepers(lambda: other_disks.set_aside_run(folder) if is_copy else None)
+    disks.by_keepers(lambda: _claim(folder, resume) if ranks.rank else None)
     if ranks.rank == 0:
         say(f"{problem}, so each host keeps its own checkpoints, and a copy of the model")
 

@@ -99,7 +99,11 @@ class BestModel:
             for path in _places(self._run):
                 if path.is_file() and (problem := damage(path)):
                     say(f"warning: {path} is damaged, or no file of PyTorch ({problem}): the run does not use it")
-                if step == 0 and record_in(path):  # without a checkpoint nothing shows that the data are the same
+                # Without a checkpoint nothing shows that the data are the same
+                earlier = record_in(path) if step == 0 else None
+                if earlier and earlier["step"]:
+                    user_files.set_aside(path)
+                elif earlier:  # an untrained model
                     path.unlink()
             _, saved = _locate(self._run)
             if saved:

@@ -10,6 +10,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.job.disks import Disks, broadcast_file
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import write_whole
@@ -24,47 +25,40 @@ Files = dict[Path, bytes]
 
 
 class Progress(NamedTuple):
-    """How far the run in a folder has come.
+    """How far the run in a folder has come. It is greater for the folder with the newer work.
 
     Attributes:
+        rewinds: How often the user has sent it back to an earlier step.
         saved: The step of its newest checkpoint, or -1.
         ended: The step of its result if that is later, or -1. A run need not save checkpoints.
-        has_events: Whether it has TensorBoard's files, which only rank 0 writes. Otherwise it is a copy.
     """
 
-    saved: int
-    ended: int
-    has_recipe: bool
-    has_events: bool = False
+    rewinds: int = 0
+    saved: int = -1
+    ended: int = -1
+    has_recipe: bool = False
 
     @classmethod
     def of(cls, folder: Path) -> Progress:
-        saved = max(map(manifest.step_of, manifest.folders(folder / "checkpoints")), default=-1)
+        checkpoints = manifest.folders(folder / "checkpoints")
+        saved = max(map(manifest.step_of, checkpoints), default=-1)
         ended = run_folder.read_result(folder).get("steps", -1)
-        has_events = any(folder.glob("events.out.tfevents.*"))
-        return cls(saved, ended if ended > saved else -1, run_folder.has_recipe(folder), has_events)
-
-    def recency(self) -> tuple[int, int, bool]:
-        """Return a key that is greater for the folder with the newer work."""
-        return self.saved, self.ended, self.has_recipe
+        return cls(_rewinds(checkpoints), saved, ended if ended > saved else -1, run_folder.has_recipe(folder))
 
 
-def _is_new_run(progress: dict[int, Progress]) -> bool:
-    has_work = any(each.saved >= 0 or (each.has_recipe and each.has_events) for each in progress.values())
-    return not (has_work or progress[0].has_recipe)
+def _rewinds(checkpoints: list[Path]) -> int:
+    for checkpoint in checkpoints:
+        with suppress(ValueError, DataError):  # the search for a checkpoint reports it
+            return len(manifest.Manifest.read(checkpoint).lineage.rewinds)
+    return 0
 
 
 def _foremost(progress: dict[int, Progress]) -> int:
     """Return the first of the ranks whose folders have the newest work."""
-    return 0 if _is_new_run(progress) else max(progress, key=lambda rank: progress[rank].recency())
+    return max(progress, key=progress.__getitem__)
 
 
-def is_new_run(folder: Path, disks: Disks) -> bool:
-    """Return whether rank 0 has no run, and the others at most its copies, without a checkpoint. Collective."""
-    return _is_new_run(disks.by_keepers(partial(Progress.of, folder)))
-
-
-def set_aside_run(folder: Path) -> None:
+def _set_aside_run(folder: Path) -> None:
     """Rename the files of a run without a checkpoint, since another one takes its folder."""
     for name in (CONFIG, METRICS, RESULT, INTERRUPTED, frozen_base.FILE):
         user_files.set_aside(folder / name)
@@ -86,7 +80,7 @@ def stored_recipe(folder: Path, learners: Learners) -> tuple[str | None, str]:
     own = ""
     with suppress(OSError, ValueError):  # it is reported when the recipe is read
         own = (folder / CONFIG).read_text(encoding="utf-8")
-    progress = Progress.of(folder) if own else Progress(-1, -1, False)
+    progress = Progress.of(folder) if own else Progress()
     source = _foremost(dict(enumerate(learners.gather(progress))))
     text = str(learners.broadcast(own, source))
     if not text and not learners.broadcast(run_folder.has_recipe(folder)):
@@ -114,7 +108,8 @@ def catch_up(folder: Path, disks: Disks) -> None:
     if progress[source].saved < 0:
         disks.by_keepers(partial(model_folder.remove, folder))  # an earlier start may have left another model's
         return
-    behind = [keeper for keeper, each in progress.items() if each.saved < progress[source].saved]
+    newest = progress[source].rewinds, progress[source].saved
+    behind = [keeper for keeper, each in progress.items() if (each.rewinds, each.saved) < newest]
     if behind:
         files = _from(source, disks, partial(_read, folder, [folder / METRICS]))
         disks.by_keepers(lambda: _write(folder, files) if disks.learners.rank in behind else None)
@@ -137,7 +132,7 @@ def _take_description(folder: Path, files: Files) -> None:
     if files.items() <= own.items():
         return
     if own.get(Path(CONFIG)) != files.get(Path(CONFIG)):  # then these may be of another run
-        set_aside_run(folder)
+        _set_aside_run(folder)
     model_folder.remove(folder)
     _write(folder, files)
 

@@ -9,17 +9,17 @@ import os
 import random
 import shutil
 import sys
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from unittest import mock
 
+import pytest
 import torch
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.errors import DataError, MachineError
+from horovod_dpsgd.script.checkpoints import best_model, local_files
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
-from tests.support.attributes import has_attributes
 
 STARTS = 8
 FOLDER = Path("runs/job")
@@ -48,12 +48,19 @@ def newest_on(*disks):
     return max((step for disk in disks for step in steps_on(disk).values()), default=0)
 
 
+def runs_on(disks):
+    """Return the runs that have checkpoints there. No rank goes on, and changes them, before all have looked."""
+    runs = {local_files.run_of(torch.load(path)) for disk in disks for path in steps_on(disk)}
+    ranks.barrier()
+    return runs
+
+
 def contents(disks):
     return {path: path.read_bytes() for disk in disks for path in disk.rglob("*") if path.is_file()}
 
 
-def train(disk, steps, is_local, is_killed, is_full):
-    """Return the first step, and the message of a failed final save."""
+def train(disk, steps, is_local=False, is_killed=False, is_full=False, losses=(), **options):
+    """Return the first step, and the message of a failed final save. Each step has one of the `losses`, if any."""
     os.chdir(disk)
     model = Versioned()
     optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 1), model, local_checkpoints=is_local)
@@ -61,21 +68,25 @@ def train(disk, steps, is_local, is_killed, is_full):
     faults = ExitStack()
     failure = ""
     try:
-        with optimizer.checkpointing(FOLDER, every=2):
+        with optimizer.checkpointing(FOLDER, every=2, **options):
             first = optimizer.steps_taken
             assert abs(model.weight.item() - first) < 1e-3, f"step {first} has the weight {model.weight.item()}"
             if is_full:
                 faults.enter_context(mock.patch("torch.save", side_effect=OSError("No space left")))
-            for _ in range(steps):
+            for step in range(steps):
                 model.weight.grad = -torch.ones(1)
                 optimizer.step()
+                if losses:
+                    with optimizer.averaged():
+                        optimizer.keep_best("best.pt", losses[step] + ranks.rank - 1)
             if is_killed:  # so the disks stay as the last periodic save has left them
                 optimizer._run.on_step.__self__._finish_writing()
                 faults.enter_context(mock.patch.object(CheckpointFolder, "save", return_value=None))
     except MachineError as error:
         failure = str(error)
-    faults.close()
-    optimizer.close()
+    finally:
+        faults.close()
+        optimizer.close()
     ranks.barrier()
     return first, failure
 
@@ -126,6 +137,9 @@ def check_history(seed):
         ranks.barrier()
         if not newest and any(path.suffix == ".pt" for path in before):  # all are damaged: no start is allowed
             return
+        if len(runs_on(disks)) > 1:  # one began when all hosts of the other were away
+            check_refused(own, disks)
+            return
         first, failure = train(own, steps, is_local, is_killed, is_full=own == full)
 
         assert first == newest, f"{where}: began at step {first}, but a disk has step {newest}"
@@ -160,37 +174,55 @@ def check_hosts_without_the_folder():
     assert ranks.rank or sum("Only the other disks" in line for line in said) == len(said) == 2, said
 
 
-def check_deleting() -> None:
-    """A mean that is deleted from the first disk stays deleted. What is lost with that disk, or damaged, is resumed."""
-    disk = top / f"deleting-{ranks.rank}"
-    disk.mkdir()
+def check_refused(own, disks):
+    before = contents(disks)
+    with pytest.raises(DataError, match="are of different runs"):
+        train(own, 3)
+    assert contents(disks) == before
+    ranks.barrier()
 
-    def first_step_after(change: Callable[[], object], steps: int, is_local: bool = False) -> int:
-        if ranks.rank == 0:
-            change()
-        ranks.barrier()
-        return train(disk, steps, is_local, is_killed=is_local, is_full=False)[0]
 
-    def delete_folder() -> None:
-        shutil.rmtree(disk / FOLDER)
+def new_disks(name):
+    disks = [top / f"{name}-{rank}" for rank in range(ranks.size)]
+    disks[ranks.rank].mkdir()
+    ranks.barrier()
+    return disks
 
-    def replace_disk() -> None:
-        shutil.rmtree(disk)
-        disk.mkdir()
 
-    def newest() -> Path:
-        return max(steps_on(disk), key=steps_on(disk).get)
+def check_deleting_and_other_runs():
+    disks = new_disks("deleting")
+    old = new_disks("old")
+    train(old[ranks.rank], 9)
+    train(disks[ranks.rank], 5)
+    if ranks.rank == 0:
+        shutil.rmtree(disks[0] / FOLDER)
+    assert train(disks[ranks.rank], 1)[0] == 5
+    mixed = [*disks[:2], old[2]]
+    check_refused(mixed[ranks.rank], mixed)
 
-    train(disk, 7, is_local=True, is_killed=False, is_full=False)
-    assert first_step_after(delete_folder, 5) == 0
-    assert any(disk.rglob("*.discarded")) == (ranks.rank > 0)
-    assert first_step_after(lambda: newest().write_bytes(b""), 0) == 5
-    assert first_step_after(lambda: None, 0) == 5
-    assert first_step_after(delete_folder, 5) == 0
-    assert first_step_after(lambda: newest().unlink(), 0) == 4
-    assert first_step_after(lambda: shutil.rmtree(disk / FOLDER.parent), 5) == 0
-    assert first_step_after(replace_disk, 4, is_local=True) == 5
-    assert first_step_after(delete_folder, 0, is_local=True) == 8  # the other learners' files are no copies
+
+def check_going_back():
+    own = new_disks("back")[ranks.rank]
+    spare = new_disks("spare")[ranks.rank]
+    train(own, 7, keep=0)
+    assert train(spare if ranks.rank == 2 else own, 1, resume_step=2)[0] == 2
+    assert train(own, 1)[0] == 3, "the host that was away has undone it"
+    assert train(own, 1, resume_step=2)[0] == 4, "a restart has gone back again"
+    assert sorted(torch.load(path)["step"] for path in (own / FOLDER).glob("abandoned-1/*")) == [4, 6, 7]
+
+
+def check_best_model():
+    disks = new_disks("best")
+    added = new_disks("added")[2]
+    if ranks.rank == 2:
+        torch.save({"loss": 0.0, "run": 1}, added / "best.pt")
+    train(disks[min(ranks.rank, 1)], 4, losses=[3, 2, float("nan"), 4])
+    with mock.patch.object(best_model, "PIECE_BYTES", 500):
+        train([*disks[:2], added][ranks.rank], 1, losses=[2.5])
+    for disk in (*disks[:2], added):
+        best = torch.load(disk / "best.pt")
+        assert (best["step"], best["loss"], best["model"]["weight"].item()) == pytest.approx((2, 2, 2))
+    assert torch.load(added / "best-earlier-1.pt")["loss"] == 0
 
 
 ranks = dpsgd.init()
@@ -202,5 +234,6 @@ logging.getLogger("horovod_dpsgd.script.checkpoints").addHandler(handler)
 for seed in map(int, sys.argv[2:]):
     check_history(seed)
 check_hosts_without_the_folder()
-if has_attributes(top):
-    check_deleting()
+check_deleting_and_other_runs()
+check_going_back()
+check_best_model()

@@ -21,7 +21,7 @@ def test_every_command_line_option_is_a_key_of_the_recipe():
     arguments = vars(parser("", "mnist").parse_args([]))
     assert [arguments.pop(name) for name in ("recipe", "resume", "resume_average", "set")] == [None, None, False, []]
     assert set(arguments.values()) == {None}  # by default nothing is overridden
-    assert set(arguments) - {"output", "lr_scale"} <= set(Recipe.model_fields)
+    assert set(arguments) - {"output", "resume_step", "lr_scale"} <= set(Recipe.model_fields)
 
 
 @pytest.mark.parametrize(

@@ -25,7 +25,6 @@ from horovod_dpsgd.training.startup import cli
 from horovod_dpsgd.training.storage import best_model
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
 from horovod_dpsgd.training.storage.export import saved_model
-from tests.support.attributes import has_attributes
 
 RECIPE = """{task: sines, model: mlp, optimizer: adamw, lr: 0.01, batch_size: 16, topology: matching, compression: 16,
              ranks_per_learner: 2, checkpoint_every: 2, keep: 2, eval_own: false, device: cpu, max_steps: 6}"""
@@ -148,14 +147,19 @@ for name in ("parts", "damaged"):
     assert "resuming after step 2" in train(name, "--resume --max-steps 6")
     assert heldout(f"a/{name}") == heldout("shared/run")
 
-# Deleting the last checkpoints on the first disk goes back on both
+# Deleting on one disk does not go back. A step does, once, and keeps the later work
 train("back", "--set keep=3")
-for step in (4, 6):
-    once(shutil.rmtree, f"a/back/checkpoints/step-{step:08d}")
-if has_attributes(top):
-    assert "resuming after step 2" in train("back", "--resume --resume-average")
-    assert heldout("a/back") == heldout("shared/run")
-    assert (top / "b/back/checkpoints/step-00000006-earlier-1").is_dir()
+once(shutil.rmtree, "a/back/checkpoints/step-00000006")
+assert "resuming after step 6" in train("back", "--resume --resume-average --max-steps 7 --set keep=0")
+before = files("back")
+refused("no intact checkpoint of step 3", "back", "--resume --resume-step 3")
+assert files("back") == before
+assert "resuming after step 2" in train("back", "--resume --resume-step 2 --max-steps 6")
+assert heldout("a/back") == heldout("shared/run")
+assert logged_steps("a/back") == [2, 4, 6]
+assert logged_steps("b/back/checkpoints/abandoned-1") == [2, 4, 6, 7]
+assert list(map(checkpoint.step_of, checkpoint.folders(top / "b/back/checkpoints/abandoned-1"))) == [7, 6, 4]
+assert "resuming after step 6" in train("back", "--resume --resume-step 2 --max-steps 7")
 
 # A command that trains nothing changes nothing, also if the run has no checkpoint
 no_checkpoints = "--resume auto --set checkpoint_every=0 --set checkpoint_at_end=false --set eval_every=2"
@@ -165,14 +169,14 @@ for name, options in (("parts", "--resume auto"), ("only-best", no_checkpoints))
     assert "has already ended" in train(name, options)
     assert files(name) == before
 
-# The first disk decides if no other has more to resume from: a deleted run starts over, a deleted result is made anew
-for number, options in enumerate((no_checkpoints, f"{no_checkpoints} --lr 0.02", no_checkpoints.split("auto")[1]), 1):
-    best = (top / "b/only-best/best.pt").read_bytes()
-    once(shutil.rmtree, "a/only-best")
-    assert "has already ended" not in train("only-best", options)
-    assert heldout("a/only-best") == heldout("b/only-best")
-    assert (top / f"b/only-best/best-earlier-{number}.pt").read_bytes() == best
-refused("only-best already holds a run", "only-best", on=("c", "a"))  # this is no copy
+# A missing folder changes nothing on the other disk, also if the run has no checkpoint
+once(shutil.rmtree, "a/only-best")
+best = (top / "b/only-best/best.pt").read_bytes()
+assert "has already ended" in train("only-best", no_checkpoints)
+refused("only-best already holds a run", "only-best")
+assert (top / "b/only-best/best.pt").read_bytes() == best
+
+# A deleted result is made anew
 once(Path.unlink, "a/parts/result.json")
 train("parts", "--resume")
 assert heldout("a/parts") == heldout("shared/run")

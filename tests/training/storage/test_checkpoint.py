@@ -103,7 +103,7 @@ def test_a_damaged_checkpoint_is_passed_over_with_a_line(tmp_path, damage):
     assert len(said) == 1
     assert "step-00000002 is damaged and skipped" in said[0] and re.search(DAMAGE[damage], said[0])
     damage(tmp_path / "step-00000001")
-    with pytest.raises(DataError, match="none of the 2 checkpoints"):
+    with pytest.raises(DataError, match=r"no checkpoint in .* is intact"):
         checkpoint.newest(tmp_path, said.append)
 
 

@@ -9,13 +9,12 @@ import json
 import os
 import random
 import re
-import shutil
 import threading
 import time
 from collections import Counter
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count, product
+from itertools import count
 from pathlib import Path
 from unittest import mock
 
@@ -28,6 +27,7 @@ from horovod_dpsgd.job import disks as disks_module
 from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.system import files, mounts
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
+from horovod_dpsgd.training.storage import going_back
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, proof, search
 from horovod_dpsgd.training.storage.checkpoints.manifest import Lineage
 
@@ -62,6 +62,7 @@ class Start:
     saves: int
     full: dict  # for some folders, the save from which on they are full
     dies_last: Path | None = None  # the folder whose host dies just before its part of the last save is in place
+    step: int | None = None  # to go back to
     said: str = ""
     resumed: int | None = None
     is_refused: bool = False
@@ -72,12 +73,15 @@ class Start:
         disks = Disks.find(folder, learners)
         members = [[rank] for rank in range(learners.size)]
         try:
-            found = search.for_job(folder, disks, self.say, self.may_average, members)
+            result = search.for_job(folder, disks, self.say, self.may_average, members, self.step)
         except UserError as error:
             self.said, self.is_refused = str(error), True
             return
         step, last_good, lineage = 0, None, learners.broadcast(Lineage.new())
-        if found:
+        if result:
+            found = result.manifest
+            with going_back.setting_aside(folder, result, disks):
+                pass
             step, last_good, lineage = found.step, found.folder, found.lineage
             if found.fits(members):
                 assert checkpoint.read(found, learners.rank)["step"] == step
@@ -169,15 +173,18 @@ def test_no_start_loses_a_step_that_a_disk_holds(tmp_path, soak):
     assert seen.keys() >= {"refused", "repeated a save", "on another disk", "resumed"}, seen
 
 
-def test_a_step_that_the_first_disk_had_no_room_for_is_not_taken_for_deleted(tmp_path):
-    folders = [tmp_path / name / "checkpoints" for name in "ab"]
-    run_job(["host1", "host2"], Start(folders, False, keep=3, saves=3, full={}))
-    for folder, step in product(folders, (20, 30)):
-        shutil.rmtree(folder / f"step-{step:08d}")
-    run_job(["host1", "host2"], Start(folders, False, keep=3, saves=1, full={folders[0]: 0}))
-    start = Start(folders, True, keep=3, saves=0, full={})
-    run_job(["host1", "host2"], start)
-    assert start.resumed == 20
+def test_a_host_that_was_away_does_not_undo_going_back(tmp_path):
+    def resume(hosts, saves, step=None):
+        start = Start([tmp_path / host for host in hosts], True, keep=0, saves=saves, full={}, step=step)
+        run_job(hosts, start)
+        return start.resumed
+
+    resume(["host1", "host2"], saves=4)
+    assert resume(["host1"], saves=1, step=10) == 10
+    assert resume(["host1", "host2"], saves=1, step=10) == 20
+    assert resume(["host2"], saves=0) == 30
+    for host in ("host1", "host2"):
+        assert list(map(checkpoint.step_of, checkpoint.folders(tmp_path / host / "abandoned-1"))) == [40, 30, 20]
 
 
 def test_a_part_is_not_given_up_for_a_checkpoint_of_other_hosts_of_the_same_names(tmp_path):
@@ -249,6 +256,20 @@ def test_a_scheduled_job_is_warned_of_the_disks_of_its_nodes(tmp_path, monkeypat
     monkeypatch.setenv(variable, "7")
     run_job(["node1", "node2"], lambda learners: warn_if_lost_at_requeue(tmp_path, learners))
     assert len(re.findall("on the own disk of node1, node2", caplog.text)) == warns
+
+
+def test_a_file_that_is_replaced_while_it_is_sent_arrives_as_it_was(tmp_path, monkeypatch):
+    def send(learners):
+        received = b""
+        for piece in disks_module.broadcast_file(path, 0, learners):
+            received += piece
+            if learners.rank == 0:
+                files.write_whole(path, b"new")
+        return received
+
+    monkeypatch.setattr(disks_module, "PIECE_BYTES", 4)
+    (path := tmp_path / "best.pt").write_bytes(b"the first model")
+    assert run_job(["host1", "host2"], send) == [b"the first model"] * 2
 
 
 def test_an_error_names_its_hosts_unless_all_have_it():

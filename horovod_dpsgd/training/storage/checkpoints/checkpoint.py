@@ -29,7 +29,7 @@ from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.gossip.codecs.signs import without_anchors
 from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.system import retention, witness
+from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync
 from horovod_dpsgd.terminal.progress import say
@@ -110,9 +110,6 @@ def save(
     manifest = Manifest(unfinished, step, learners.size, {}, data or {}, is_temporary, *layout, lineage=lineage)
     _write_manifests(manifest, written, failures)
     failures.attempt_by_keepers(partial(_put_in_place, unfinished, final))
-    if learners.rank == 0 and not disks.is_shared:
-        # After a failure, an earlier note would count this step as deleted
-        witness.note_saved(folder, lineage.branch, -1 if 0 in failures.ranks else step)
     # Only now, because an exact resume needs a step that every disk has
     failures.attempt_by_keepers(partial(delete_surplus, last_good if failures.ranks else None))
     if failures.ranks:
@@ -214,20 +211,9 @@ def newest(
         only_model: Whether a single process checks only the files that hold the weights.
     """
     if learners:
-        return search.find(folder, Disks.shared(learners), say)
-    candidates = folders(folder)
-    for candidate in candidates:
-        try:
-            manifest = Manifest.read(candidate)
-            problem = manifest.damage_of_model() if only_model else manifest.damage()
-        except ValueError as error:
-            problem = str(error)
-        if not problem:
-            return manifest
-        say(f"checkpoint {candidate} is damaged and skipped: {problem}")
-    if candidates:
-        raise DataError(f"none of the {len(candidates)} checkpoints in {folder} is intact")
-    return None
+        found = search.find(folder, Disks.shared(learners), say)
+        return found.manifest if found else None
+    return search.find_alone(folder, say, Manifest.damage_of_model if only_model else Manifest.damage)
 
 
 def load(manifest: Manifest, learners: Learners) -> dict[str, Any]:

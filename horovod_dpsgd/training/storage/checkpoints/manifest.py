@@ -26,7 +26,7 @@ class Lineage(NamedTuple):
     """Random names that tell whether checkpoints on different disks belong together.
 
     Attributes:
-        run: All checkpoints of a run have it.
+        run: The `name` that all checkpoints of a run have, and then its `rewinds`, as in "5f3a/2000/1500".
         branch: It changes when the run resumes from a mean, and so computes something else than it would have.
     """
 
@@ -37,6 +37,18 @@ class Lineage(NamedTuple):
     def new(cls, run: str = "") -> Lineage:
         """Return a new branch of this run, or else of a new one."""
         return cls(run or secrets.token_hex(8), secrets.token_hex(8))
+
+    @property
+    def name(self) -> str:
+        return self.run.partition("/")[0]
+
+    @property
+    def rewinds(self) -> tuple[int, ...]:
+        """The steps to which the user has sent the run back."""
+        return tuple(map(int, self.run.split("/")[1:]))
+
+    def after(self, rewinds: tuple[int, ...]) -> Lineage:
+        return self._replace(run="/".join([self.name, *map(str, rewinds)]))
 
 
 NO_LINEAGE = Lineage()

@@ -25,7 +25,7 @@ def prove(folder: Path, disks: Disks) -> None:
     try:
         checkpoint.save(scratch, 0, {}, learners, disks=disks)
         found = search.find(scratch, disks, remarks.append)
-        if not found or found.ranks_without_own_file():
+        if not found or found.manifest.ranks_without_own_file():
             raise DataError("a checkpoint that was just saved is not found")
     except (CheckpointError, DataError) as error:
         problem = f"checkpoints do not work in {folder}: {'; '.join([*remarks, str(error)])}"

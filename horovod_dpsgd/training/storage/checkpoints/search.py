@@ -1,78 +1,69 @@
-"""Find the checkpoint from which a fixed group resumes: the newest that any of its disks holds.
+"""Find the checkpoint from which a fixed group resumes: list and check its disks, and let `checkpoint_choice` decide.
 
-If files of it are missing, the job goes back to the one before only if it would compute the same again, as after a kill
-in the middle of a save. Anything else needs the user's consent, which deleting on the disk of rank 0 also gives.
+If files of the newest are missing, the job goes back to the one before only if it would compute the same again, as
+after a kill in the middle of a save. Anything else needs the user's consent.
 """
 
+import hashlib
+import socket
+from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.job.learners import Learners
-from horovod_dpsgd.system import witness
-from horovod_dpsgd.training.storage import user_files
+from horovod_dpsgd.system.checkpoint_choice import Chosen, Held, MixedRuns, NoneIntact, choose_checked, describe
 from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, folder_of, folders, step_of
 
 Say = Callable[[str], None]
 
 
-class _Part(NamedTuple):
-    """What a disk has of one checkpoint.
+class Found(NamedTuple):
+    """The checkpoint to resume from.
 
     Attributes:
-        ranks: Those whose files it has intact.
-        problem: Why it has none, if they are damaged.
+        abandoned: The later ones from which the user has gone back.
+        goes_back: Whether the run goes back to it now, and has not done so in an earlier start.
     """
 
-    manifest: Manifest | None
-    ranks: list[int]
-    problem: str | None
+    manifest: Manifest
+    abandoned: tuple[Held, ...]
+    goes_back: bool
 
 
-def for_job(folder: Path, disks: Disks, say: Say, may_average: bool, members: list[list[int]]) -> Manifest | None:
+class _Listed(NamedTuple):
+    """A checkpoint on a disk, as far as its manifest tells.
+
+    Attributes:
+        has_own_name: Whether its run had a name from its start. Up to format 24, a checksum stands in for one.
+    """
+
+    held: Held
+    has_own_name: bool
+
+
+def for_job(
+    folder: Path, disks: Disks, say: Say, may_average: bool, members: list[list[int]], step: int | None = None
+) -> Found | None:
     """Like `find`, but without `may_average` it raises RecipeError unless each rank has its own state there.
 
     Args:
         members: The ranks of each learner of the job.
     """
-    if not disks.is_shared:
-        _set_aside_deleted(folder, disks)
-    manifest = find(folder, disks, say, may_average)
-    if not manifest:
-        return None
-    problem = "" if may_average else _misfit(manifest, disks.learners, members)
-    if problem:
-        advice = "--resume-average starts them from the mean"
-        raise RecipeError(f"{_who_has_what(folder, disks)}{manifest.folder} {problem} {advice}")
-    return manifest
-
-
-def _set_aside_deleted(folder: Path, disks: Disks) -> None:
-    """Go back on all disks if the last checkpoints were deleted from that of rank 0. Collective."""
-    steps_of_first = disks.by_keepers(partial(_steps, folder))[0]
-    if not steps_of_first:
-        return
-
-    def later() -> list[Path]:
-        return [path for path in folders(folder) if step_of(path) > steps_of_first[0]]
-
-    def was_deleted(newest: Manifest | str) -> bool:
-        return isinstance(newest, Manifest) and newest.step <= witness.last_saved(folder, newest.lineage.branch)
-
-    newest_of = disks.by_keepers(lambda: next(map(_read, later()), ""))
-    keepers = disks.learners.by_first(lambda: [keeper for keeper in newest_of if was_deleted(newest_of[keeper])])
-
-    def set_aside() -> None:
-        if disks.learners.rank in keepers:
-            for path in later():
-                user_files.set_aside(path)
-
-    disks.by_keepers(set_aside)
+    found = find(folder, disks, say, may_average, step)
+    if found and not may_average:
+        problem = _misfit(found.manifest, disks.learners, members)
+        if problem:
+            who_has_what = _who_has_what(_list_disks(folder, disks), disks)
+            advice = "--resume-average starts them from the mean"
+            raise RecipeError(f"{who_has_what}{found.manifest.folder} {problem} {advice}")
+    return found
 
 
 def _misfit(manifest: Manifest, ranks: Learners, members: list[list[int]]) -> str:
@@ -89,127 +80,148 @@ def _misfit(manifest: Manifest, ranks: Learners, members: list[list[int]]) -> st
     return ""
 
 
-def find(folder: Path, disks: Disks, say: Say, may_average: bool = False) -> Manifest | None:
+def find(folder: Path, disks: Disks, say: Say, may_average: bool = False, step: int | None = None) -> Found | None:
     """Return the checkpoint to resume from, or None if no disk has any. Collective. Raises DataError.
 
     Args:
         folder: The run's `checkpoints`.
         say: On rank 0 it gets a line for each checkpoint that is skipped or incomplete.
         may_average: Whether the job may do without the files of some ranks.
+        step: The step to go back to.
     """
     say = say if disks.learners.rank == 0 else lambda _line: None
-    held = disks.by_keepers(partial(_steps, folder))
-    steps = sorted(set(chain.from_iterable(held.values())), reverse=True)
-    if not steps:
-        return None
-    _check_same_run(folder, disks)
+    held = _list_disks(folder, disks)
+    damaged_disks = cache(partial(_damaged_disks, folder, held, disks, say))
 
-    usable = filter(None, (_examine(folder, step, held, disks, say) for step in steps))
-    newest = next(usable, None)
-    if not newest:
-        raise DataError(f"none of the {len(steps)} checkpoints in {folder} is intact")
-    if newest.is_complete:
-        return newest
+    def damaged(chosen: Chosen) -> list[Held]:
+        return [part for part in chosen.parts if part.disk in damaged_disks(part.step)]
+
+    try:
+        chosen = choose_checked(held, disks.learners.hosts, damaged, step)
+    except MixedRuns as error:
+        raise MixedRuns(f"{error}. A host without its folder needs --resume-average") from None
+    if not chosen:
+        return None
+    goes_back = all(each.rewinds != chosen.rewinds for each in held)
+    newest = _manifest(chosen, folder, disks)
+    if chosen.is_complete:
+        return Found(newest, chosen.abandoned, goes_back)
 
     missing = f"no host of this job has the files of {newest.hosts_beside(newest.ranks_in_job())}"
     rest = f"the mean of the other {len(newest.ranks_in_job())} of its {newest.learners} ranks"
     if may_average:
         say(f"warning: {newest.folder} is incomplete: {missing}. The run resumes from {rest}")
-        return newest
+        return Found(newest, chosen.abandoned, goes_back)
+
     # Saves that have failed on a disk may have gone on for days
-    before = None if newest.unsaved else next(usable, None)
-    if before and before.is_complete and (before.lineage.branch, before.disks) == (newest.lineage.branch, newest.disks):
-        say(f"checkpoint {newest.folder} is skipped: {missing}")
-        return before
+    if not (newest.unsaved or goes_back):
+        earlier = [each if each.step < newest.step else replace(each, is_intact=False) for each in held]
+        with suppress(NoneIntact):
+            before = _manifest(cast(Chosen, choose_checked(earlier, disks.learners.hosts, damaged)), folder, disks)
+            if before.is_complete and (before.lineage.branch, before.disks) == (newest.lineage.branch, newest.disks):
+                say(f"checkpoint {newest.folder} is skipped: {missing}")
+                return Found(before, chosen.abandoned, goes_back)
     advice = "" if newest.unsaved else "To resume exactly, copy the run folder of each host to its replacement. "
     raise DataError(
-        f"{_who_has_what(folder, disks)}{newest.folder} is incomplete: {missing}. {advice}"
+        f"{_who_has_what(held, disks)}{newest.folder} is incomplete: {missing}. {advice}"
         f"--resume-average resumes after step {newest.step} from {rest}"
     )
 
 
-def _who_has_what(folder: Path, disks: Disks) -> str:
-    """Return a sentence with the newest step of each disk, to begin a message. It is empty for one disk. Collective."""
-    if disks.is_shared:
-        return ""
-    hosts = disks.learners.hosts
-    held = disks.by_keepers(partial(_steps, folder))
-    newest = {keeper: f"step {steps[0]}" if steps else "no checkpoint" for keeper, steps in held.items()}
-    return ", ".join(f"{hosts[keeper]} has {what}" for keeper, what in newest.items()) + ". "
+def find_alone(folder: Path, say: Say, damage: Callable[[Manifest], str | None]) -> Manifest | None:
+    """Like `find`, in one process and one folder, which may lack the files of other hosts.
+
+    Args:
+        damage: Returns what is wrong with the files that the caller needs.
+    """
+
+    def damaged(chosen: Chosen) -> tuple[Held, ...]:
+        problem = _problem(chosen.first.path, damage)
+        if problem:
+            say(f"checkpoint {chosen.first.path} is damaged and skipped: {problem}")
+        return chosen.parts if problem else ()
+
+    chosen = choose_checked(_with_names([_list(folder, 0)]), [socket.gethostname()], damaged)
+    return Manifest.read(chosen.first.path) if chosen else None
 
 
-def _steps(folder: Path) -> list[int]:
-    return list(map(step_of, folders(folder)))
+def _who_has_what(held: list[Held], disks: Disks) -> str:
+    """Return a sentence with the newest step of each disk, to begin a message. It is empty for one disk."""
+    return "" if disks.is_shared else f"{describe(held, disks.learners.hosts, disks.keepers)}. "
 
 
-def _check_same_run(folder: Path, disks: Disks) -> None:
-    """Raise DataError if two disks have the checkpoints of different runs, of which the job would replace one."""
-    if disks.is_shared:
-        return
-    known = {keeper: runs for keeper, runs in disks.by_keepers(partial(_runs, folder)).items() if runs}
-    hosts = disks.learners.hosts
-    first = min(known, default=0)
-    for keeper, runs in known.items():
-        if runs.isdisjoint(known[first]):
-            raise DataError(
-                f"{_who_has_what(folder, disks)}The checkpoints of {hosts[first]} and {hosts[keeper]} are of different "
-                f"runs. Move {folder.parent} away on the host whose run you do not want, and add --resume-average"
-            )
+def _list_disks(folder: Path, disks: Disks) -> list[Held]:
+    """Return the checkpoints of all disks, none of which is checked yet. Collective."""
+    by_disk = disks.by_keepers(partial(_list, folder, disks.learners.rank))
+    return _with_names(list(by_disk.values()))
 
 
-def _runs(folder: Path) -> set[str]:
-    """Return the runs that have saved this disk's checkpoints. Damaged ones are reported later."""
-    manifests = map(_read, folders(folder))
-    return {manifest.lineage.run for manifest in manifests if isinstance(manifest, Manifest)}
+def _list(folder: Path, disk: int) -> list[_Listed]:
+    listed = []
+    for path in folders(folder):
+        held = Held(disk, path, step_of(path), ranks=frozenset())
+        try:
+            manifest = Manifest.read(path)
+        except ValueError:  # its check reports that
+            listed.append(_Listed(held, has_own_name=False))
+            continue
+        lineage = manifest.lineage
+        digest = hashlib.sha256(repr(replace(manifest, folder=Path())).encode()).digest()
+        held = replace(held, ranks=frozenset(manifest.ranks_here()), size=manifest.learners, save=digest)
+        held = replace(held, run=lineage.name, rewinds=lineage.rewinds)
+        listed.append(_Listed(held, has_own_name=bool(lineage.branch)))
+    return listed
 
 
-def _read(folder: Path) -> Manifest | str:
-    """Return a checkpoint's manifest, or what is wrong with it."""
+def _with_names(by_disk: list[list[_Listed]]) -> list[Held]:
+    """Name the run of each checkpoint. If one lacks a name, all on its disk get the name that most disks know."""
+    names_by_disk = [{each.held.run for each in listed} - {""} for listed in by_disk]
+    holders = Counter(chain.from_iterable(names_by_disk))
+    named = []
+    for listed, names in zip(by_disk, names_by_disk, strict=True):
+        held = [each.held for each in listed]
+        if not all(each.has_own_name for each in listed):
+            run = max(sorted(names or holders), key=holders.__getitem__, default="")
+            held = [replace(each, run=run) for each in held]
+        named += held
+    return named
+
+
+def _problem(checkpoint: Path, damage: Callable[[Manifest], str | None]) -> str | None:
     try:
-        return Manifest.read(folder)
+        return damage(Manifest.read(checkpoint))
     except ValueError as error:
         return str(error)
 
 
-def _examine(folder: Path, step: int, held: dict[int, list[int]], disks: Disks, say: Say) -> Manifest | None:
-    """Return the manifest of a step, with the files that each rank can read. None if no rank can read any."""
-    candidate = folder_of(folder, step)
-    parts = _parts(candidate, disks, is_here=step in held[disks.own_ranks[0]])
-    for keeper, part in parts.items():
-        if part.problem:
-            place = "" if disks.is_shared else f" on {disks.learners.hosts[keeper]}"
-            say(f"checkpoint {candidate} is damaged{place} and skipped: {part.problem}")
-    # Hosts that have trained without each other may have different checkpoints of this step
-    versions = [_as_found(part.manifest, parts, disks) for part in parts.values() if part.manifest and part.ranks]
-    best = max(versions, key=lambda version: (version.is_complete, len(version.ranks_in_job())), default=None)
-    return best and replace(best, folder=candidate)
-
-
-def _as_found(manifest: Manifest, parts: dict[int, _Part], disks: Disks) -> Manifest:
-    same = {keeper: part.ranks for keeper, part in parts.items() if part.manifest == manifest}
-    readable = [same.get(keeper, []) for keeper in disks.keeper_of]
-    if all(len(ranks) == manifest.learners for ranks in readable):
-        return manifest
-    return replace(manifest, readable=readable)
-
-
-def _parts(candidate: Path, disks: Disks, is_here: bool) -> dict[int, _Part]:
-    """Return what each disk has of a checkpoint, by its keeper. A disk's ranks divide the checking among them."""
+def _damaged_disks(folder: Path, held: list[Held], disks: Disks, say: Say, step: int) -> set[int]:
+    """Return the disks whose part of a checkpoint is damaged. A disk's ranks divide its files. Collective."""
     learners = disks.learners
     own_ranks = disks.own_ranks
+    checkpoint = folder_of(folder, step)
 
-    def check() -> _Part:
-        if not is_here:
-            return _Part(None, [], None)
-        manifest = _read(candidate)
-        if isinstance(manifest, str):
-            return _Part(None, [], manifest)
-        problem = manifest.damage(own_ranks.index(learners.rank), len(own_ranks))
-        return _Part(manifest, manifest.ranks_here(), problem) if disks.is_keeper else _Part(None, [], problem)
+    def check() -> str | None:
+        if not any(each.step == step and each.disk == own_ranks[0] for each in held):
+            return None
+        return _problem(checkpoint, lambda manifest: manifest.damage(own_ranks.index(learners.rank), len(own_ranks)))
 
-    of_ranks: list[_Part] = learners.gather(learners.all_or_none(check, "checking a checkpoint"))
-    parts = {}
-    for keeper in disks.keepers:
-        problem = next(filter(None, (of_ranks[rank].problem for rank in disks.ranks_of(keeper))), None)
-        parts[keeper] = of_ranks[keeper]._replace(ranks=[], problem=problem) if problem else of_ranks[keeper]
-    return parts
+    problems: dict[int, str] = {}
+    for rank, problem in enumerate(learners.gather(learners.all_or_none(check, "checking a checkpoint"))):
+        if problem:
+            problems.setdefault(disks.keeper_of[rank], problem)
+    for keeper, problem in problems.items():
+        place = "" if disks.is_shared else f" on {learners.hosts[keeper]}"
+        say(f"checkpoint {checkpoint} is damaged{place} and skipped: {problem}")
+    return set(problems)
+
+
+def _manifest(chosen: Chosen, folder: Path, disks: Disks) -> Manifest:
+    """Return the manifest of the choice, with the files that each rank of the job can read. Collective."""
+    first = chosen.first
+    by_disk = disks.by_keepers(lambda: Manifest.read(first.path) if disks.learners.rank == first.disk else None)
+    manifest = cast(Manifest, by_disk[first.disk])
+    ranks_on = {part.disk: sorted(part.ranks) for part in chosen.parts}
+    readable = [ranks_on.get(keeper, []) for keeper in disks.keeper_of]
+    if any(len(ranks) < manifest.learners for ranks in readable):
+        manifest = replace(manifest, readable=readable)
+    return replace(manifest, folder=folder_of(folder, first.step), lineage=manifest.lineage.after(chosen.rewinds))
