@@ -28,6 +28,7 @@ from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checkpoints.disks import GroupFolder
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
 from horovod_dpsgd.script.checkpoints.listing import OF_FIXED_GROUP, PERMANENT, STOPPED_EARLY, TEMPORARY
+from horovod_dpsgd.script.checkpoints.same_run import SameRun
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
 from horovod_dpsgd.system.checkpoint_choice import Chosen
@@ -46,8 +47,6 @@ class _ElasticRun(Protocol):
     def read_checkpoint(self, read: Callable[[], Any]) -> Any: ...
 
     def first_checkpoint(self) -> dict[str, Any] | None: ...
-
-    def require_equal(self, values: dict[str, Any]) -> None: ...
 
 
 def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callable[[], object]) -> bool | None:
@@ -96,6 +95,9 @@ class Checkpoint:
         self._signals = DeferredSignals()
         self._path = folder.expanduser().absolute()
         self._group: GroupFolder | None = None  # None in an elastic job
+        self._same_run = (
+            SameRun(cast(Any, run), self._path, every) if isinstance(self._learners, ElasticLearners) else None
+        )
         self._writer: threading.Thread | None = None
         self._state: dict[str, Any] | None = None  # from `_take_snapshot`, until it is written
         self._problem: str | None = None  # why this learner's last write has failed
@@ -103,7 +105,6 @@ class Checkpoint:
         self._saved_classes: list[str] = []
         self._final_labels: dict[str, bool] = {}  # which the checkpoint at the end of the block gets
         self._is_temporary = False  # whether only the default clock has asked for the current save
-        self._has_checkpoint = False  # whether the run has loaded or saved one
         self._checked = 0  # how many registered objects have been checked
         run.on_step = _not_entered
 
@@ -112,7 +113,7 @@ class Checkpoint:
         run = self._run
         run.on_step = None
         with self._learners.inside("checkpointing()"):
-            is_resumed = self._has_checkpoint = self._resume()
+            is_resumed = self._resume()
             first_step = run.step
         run.stop_at((first_step // self._every + 1) * self._every)
         self._at_start = survey(self._trained_tensors())  # infinities that belong to the model, as in a mask
@@ -205,9 +206,7 @@ class Checkpoint:
         self._saved_classes = state["registered_classes"] if state else []
         self._check_registered()
         if state:
-            state["optimizer"][DECENTRALIZED]["progress"]["rewinds"] = state["rewinds"]
-            run.load_checkpoint(state)
-            self._keep_other_runs_out()
+            self._load(state)
         run.participant.state_sync.name_run()
         chosen = (self._group or self._folder).chosen
         if chosen and chosen.abandoned:  # only now, when nothing can refuse the checkpoint any more
@@ -215,6 +214,15 @@ class Checkpoint:
         if state:
             self._report(state)
         return bool(state)
+
+    def _load(self, state: dict[str, Any]) -> None:
+        saved = state["optimizer"][DECENTRALIZED]
+        saved["progress"]["rewinds"] = state["rewinds"]
+        if self._same_run:
+            self._same_run.before_loading(saved)
+        self._run.load_checkpoint(state)
+        if self._same_run:
+            self._same_run.check()
 
     def _report(self, state: dict[str, Any]) -> None:
         """Say so if the script may not expect to continue from this checkpoint."""
@@ -227,14 +235,6 @@ class Checkpoint:
             lines.append(f"had ended early, at step {step}. That checkpoint stays, but the run now trains on")
         if lines and run.step == step and run.is_first:
             log.warning("the run in %s %s. A new run needs its own folder", self._path, ", and ".join(lines))
-
-    def _keep_other_runs_out(self) -> None:
-        """Let no two learners of an elastic job join if their checkpoints are of different runs."""
-        progress = self._run.progress
-        if self._group is None and progress.run:
-            run = "run of the checkpoints (move the folder away on the host whose run you do not want)"
-            rewinds = "history of going back (give the same resume_step on all hosts)"
-            cast(_ElasticRun, self._run).require_equal({run: progress.run, rewinds: list(progress.rewinds)})
 
     def _regroup_for(self, state: dict[str, Any]) -> bool:
         """Take the options of a checkpoint, and return whether they have formed other learners. Collective."""
@@ -260,8 +260,8 @@ class Checkpoint:
             self._signals.wants_save |= not self._folder.has_checkpoint(self._left_to_other)
             self._left_to_other = 0
         run = self._run
-        if step >= self._every or self._has_checkpoint:
-            self._keep_other_runs_out()  # in each step, since parts of a job that began apart take one name
+        if self._same_run:
+            self._same_run.check()
         is_periodic = step // self._every > last // self._every
         self._is_temporary = False
         has_saved = run.is_local_save_due(self._signals)
@@ -272,7 +272,8 @@ class Checkpoint:
         run.stop_at((step // self._every + 1) * self._every)
         if not (asked or is_periodic):
             return
-        self._has_checkpoint = True
+        if self._same_run:
+            self._same_run.note_save()
         is_requested = is_periodic or self._signals.wants_save or asked is Asked.END
         self._is_temporary = self._minutes == "auto" and not is_requested
         with self._signals.saving(), timeline.section("saving"):
