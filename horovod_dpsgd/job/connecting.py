@@ -63,7 +63,8 @@ def _connect() -> Learners:
     children.prepare_fork_server()
     learners = describe(find())
     shutdown.install_handlers(learners.group)
-    processes.at_orderly_exit(functools.partial(_end, learners.without_timeout()))
+    stop_pulse = shutdown.watch_pulse(learners)
+    processes.at_orderly_exit(functools.partial(_end, learners.without_timeout(), stop_pulse))
     hardware.limit_threads(learners)
     if is_launched or learners.size > 1:
         place = processes.RankInfo(learners.rank, learners.size, learners.local_rank, learners.local_size)
@@ -91,14 +92,17 @@ def any_connection(learners: Learners, test: Callable[[socket.socket], bool]) ->
     return any(learners.gather(any(peer in hosts and test(connection) for connection, _, peer in tcp.connections())))
 
 
-def _end(learners: Learners) -> None:
+def _end(learners: Learners, stop_pulse: Callable[[], None]) -> None:
     """Report the end of the script to the learners that wait for this one in a collective call."""
-    if learners.group.has_ended:
-        return
-    learners.group.leave()
-    if learners.group.uses_mpi:
+    group = learners.group
+    waits_for_all = group.uses_mpi and not group.has_ended
+    if not group.has_ended:
+        group.leave()
+    if waits_for_all:
         try:
             learners.barrier("the end of the script")
         except RuntimeError as error:  # Python would only print it, and the job would hang
             abort(str(error))
+    stop_pulse()
+    if waits_for_all:
         mpi.empty_mailboxes(learners.world)

@@ -123,10 +123,17 @@ class Learners(Placement):
         """
         return self.group.mailbox()
 
+    def with_timeout(self, stall_timeout: float) -> Learners:
+        """Return the same ranks with this stall timeout. From now on it is also the limit for a frozen rank."""
+        pulse = self.whereabouts.of_job.pulse
+        if pulse:
+            pulse.timeout = stall_timeout
+        return replace(self, stall_timeout=stall_timeout)
+
     def without_timeout(self) -> Learners:
         """Return the same ranks without a stall timeout, for work of any duration, such as reading files.
 
-        A rank that fails still ends the job.
+        A rank that fails or freezes still ends the job (see `pulse`).
         """
         return replace(self, stall_timeout=0)
 

@@ -6,10 +6,13 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import NoReturn
 
 from horovod_dpsgd.job.groups import Group
-from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
+from horovod_dpsgd.job.pulse import Pulse
+from horovod_dpsgd.job.whereabouts import on_hosts
 from horovod_dpsgd.system.processes import uncaught_exception
 from horovod_dpsgd.terminal.command_line import BAD_INPUT, complain
 
@@ -27,6 +30,23 @@ def install_handlers(group: Group) -> None:
         # Python calls it after the script's exception hook, and before it waits for threads or runs exit handlers
         getattr(threading, "_register_atexit", atexit.register)(_end_job_if_failed)
     atexit.register(_flush_output)
+
+
+def watch_pulse(learners: Learners) -> Callable[[], None]:
+    """Abort if one of these ranks freezes. Returns the function that ends the messages for that. Collective."""
+    whereabouts = learners.whereabouts
+    mailbox = learners.group.background_mailbox() if learners.size > 1 else None
+    if mailbox is None:
+        return lambda: None
+    pulse = Pulse(mailbox, learners.rank, learners.hosts, STALL_TIMEOUT, lambda: whereabouts.keepalive.silent_at)
+
+    def end_job(frozen: list[int]) -> NoReturn:
+        who = on_hosts({rank: learners.hosts[rank] for rank in frozen})
+        abort(f"no sign of life from {who} for over {pulse.timeout:g} s (stall_timeout): it is frozen or cut off")
+
+    whereabouts.pulse = pulse
+    pulse.start(learners.group, end_job)
+    return pulse.stop
 
 
 def abort(reason: str) -> NoReturn:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 from horovod_dpsgd.job.groups import Mailbox
 from horovod_dpsgd.job.keepalive import KeepAlive
+from horovod_dpsgd.job.pulse import Pulse
 from horovod_dpsgd.job.transfers import TransferWatch
 from horovod_dpsgd.job.waiting import UNEQUAL, CallError, StallError, log, wait_until
 from horovod_dpsgd.pytorch import common_calls
@@ -114,9 +115,10 @@ class Whereabouts:
         inspect_script: Returns what is known about the script. Any thread may call it.
         stall_hint: Returns a sentence on where else the script may be waiting, or None.
         keepalive: Knows which hosts do not answer.
+        pulse: Ends the job if a rank is frozen. A single rank has none.
         busy_at: The time of the last notice from a rank that is busy.
         suspicion: A sentence on what the script may have done wrong, for all later errors, or "".
-        noted_skip: This process's last skip. It and the five before are used only on `of_job`.
+        noted_skip: This process's last skip. It and the six before are used only on `of_job`.
     """
 
     def __init__(self, mailbox: Mailbox, rank: int, hosts: Sequence[str]) -> None:
@@ -128,6 +130,7 @@ class Whereabouts:
         self.inspect_script: Callable[[], Script] = Script
         self.stall_hint: Callable[[], str | None] = lambda: None
         self.keepalive = KeepAlive({})
+        self.pulse: Pulse | None = None
         self.busy_at = 0.0
         self.suspicion = ""
         self.noted_skip: Skip | None = None
@@ -360,7 +363,7 @@ class Whereabouts:
         line = self.describe_calls(calls)
         not_waiting = {self.job_ranks[rank]: host for rank, host in enumerate(self._hosts) if rank not in calls}
         if not_waiting:
-            line += "; elsewhere: " + ", ".join(f"{names} on {host}" for names, host in _grouped(not_waiting))
+            line += f"; elsewhere: {on_hosts(not_waiting)}"
         return line
 
     def describe_calls(self, calls: dict[int, str]) -> str:
@@ -443,6 +446,15 @@ def in_calls(calls: dict[int, str]) -> str:
     (first, call), *others = _grouped(calls)
     parts = [f"{first} {'are' if first.startswith('ranks') else 'is'} in {call}"]
     return ", ".join(parts + [f"{names} in {call}" for names, call in others])
+
+
+def on_hosts(hosts: dict[int, str]) -> str:
+    """Return "rank 0 on host1, ranks 1 and 2 on host2".
+
+    Args:
+        hosts: The host of each rank.
+    """
+    return ", ".join(f"{names} on {host}" for names, host in _grouped(hosts))
 
 
 def _grouped(places: dict[int, str]) -> list[tuple[str, str]]:

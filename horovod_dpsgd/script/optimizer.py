@@ -191,7 +191,7 @@ class DecentralizedOptimizer(Wrapper):
         named = open_switches | ({"rescale_updates": True} if slow_momentum else {})
         named = _given(named, topology=None if topology_name == AUTO else topology_name, compression=own_compression)
 
-        job = replace(connecting.connect_any(), stall_timeout=stall_timeout)
+        job = connecting.connect_any().with_timeout(stall_timeout)
         horovod_compat.check_job(job)
         job.whereabouts.stall_hint = horovod_compat.stall_hint
         if is_elastic:

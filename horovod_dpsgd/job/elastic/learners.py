@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job import coded_mean
+from horovod_dpsgd.job import coded_mean, shutdown
 from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.elastic.mailbox import PeerMailbox
 from horovod_dpsgd.job.elastic.mean import mean
@@ -223,6 +223,7 @@ def connect() -> ElasticLearners:
     if size > 1:
         processes.end_with_parent()  # a torchrun that is killed cannot end its workers
     own = describe(torch_distributed.everyone() if size > 1 else alone)
+    processes.at_orderly_exit(shutdown.watch_pulse(own))
     leader = Leader(Ranks(own), _join)
     nodes = tuple(rank // size for rank in range(leader.options.places * size))  # no two learners share memory
     hosts = tuple(alone.host if node == leader.place else "unknown" for node in nodes)

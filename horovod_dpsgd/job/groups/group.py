@@ -132,6 +132,10 @@ class Group(ABC):
     def mailbox(self) -> Mailbox:
         """Return a new mailbox. Collective."""
 
+    def background_mailbox(self) -> Mailbox | None:
+        """Return a new mailbox for a thread that must not wait for the script, or None if none can be. Collective."""
+        return None
+
     def free(self) -> None:
         """Release a group made by `duplicate`. Collective."""
         return None

@@ -157,6 +157,11 @@ class MPIGroup(Group):
         _free_closed()
         return MPIMailbox(self.world.Dup())
 
+    def background_mailbox(self) -> MPIMailbox | None:
+        from mpi4py import MPI
+
+        return self.mailbox() if MPI.Query_thread() == MPI.THREAD_MULTIPLE else None
+
     def free(self) -> None:
         self.world.Free()
 

@@ -195,7 +195,14 @@ class TorchGroup(Group):
         return distributed.PrefixStore(f"group {next(self.numbers)} of {first}", self._store)
 
     def mailbox(self) -> StoreMailbox:
-        return StoreMailbox(distributed.PrefixStore(f"mailbox {next(self.numbers)}", self._store), self.rank, self.size)
+        return self._mailbox_in(self._store)
+
+    def background_mailbox(self) -> StoreMailbox:
+        # A connection to the store serves one call at a time, and the script's may be waiting for a key
+        return self._mailbox_in(self._store.clone())
+
+    def _mailbox_in(self, store: distributed.Store) -> StoreMailbox:
+        return StoreMailbox(distributed.PrefixStore(f"mailbox {next(self.numbers)}", store), self.rank, self.size)
 
     def make_default(self, timeout: timedelta | None = None) -> None:
         if not distributed.is_initialized():
@@ -222,7 +229,9 @@ class TorchGroup(Group):
         del self.messages  # connections close with their last reference
 
     def abort(self, reason: str) -> NoReturn:
-        self._note_end(reason)
+        noting = threading.Thread(target=self._note_end, args=[reason], daemon=True)
+        noting.start()
+        noting.join(ENDING_SECONDS)  # the store's host may be frozen
         os._exit(1)  # the launcher ends the others. `sys.exit` would wait for them in handlers
 
     def leave(self) -> None:

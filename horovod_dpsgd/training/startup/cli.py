@@ -76,7 +76,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     else:
         learners, recipe = _connect_fixed_group(args, checked_recipe)
         handling_signals = requests.listening()
-    learners = replace(learners, stall_timeout=recipe.stall_timeout)
+    learners = learners.with_timeout(recipe.stall_timeout)
 
     with handling_signals:
         with _preparing(learners.fixed_group):
