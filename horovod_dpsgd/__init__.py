@@ -51,7 +51,10 @@ def rank() -> int:
 
     In an elastic job with K ranks per learner, it is the learner's place times K, plus the rank within the learner.
     """
-    return init().rank
+    learners = init()
+    if hasattr(learners, "leader"):  # an elastic job then cannot rely on the script to save its model
+        learners.leader.has_told_rank = True
+    return learners.rank
 
 
 def size() -> int:

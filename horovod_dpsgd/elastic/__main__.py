@@ -2,8 +2,8 @@
 
     horovod-dpsgd elastic --learners 4 train.py ARGUMENTS                        # one host
     horovod-dpsgd elastic -np 16 -H host1:8,host2:8 python train.py ARGUMENTS    # all hosts by ssh, like horovodrun
-    horovod-dpsgd elastic --places 16 --meet host1:29400 --learners 8 train.py   # on each host, at any time
     horovod-dpsgd elastic --learners 2 --ranks-per-learner 4 train.py            # DDP or FSDP2 within each learner
+    horovod-dpsgd elastic --places 16 --meet host1:29400 --secret-file job.secret --learners 8 train.py  # on each host
 
 Each learner has its own process group. If one of its ranks dies, the whole learner restarts while the others train on.
 A learner is always restarted after SIGKILL or SIGTERM, up to --max-restarts times in a row after an error, and never
@@ -193,6 +193,7 @@ def _environment(args: argparse.Namespace, index: int, rank: int = 0) -> dict[st
         "DPSGD_ADVERTISE": args.advertise or "",
         "DPSGD_PORTS": f"{args.ports[0]}-{args.ports[-1]}" if args.ports else "",
         "DPSGD_SECRET": args.secret,
+        "DPSGD_OPEN": "1" if args.open else os.environ.get("DPSGD_OPEN", ""),
         "DPSGD_ENCRYPT": "0" if args.no_encrypt else os.environ.get("DPSGD_ENCRYPT", ""),
         "DPSGD_JOB": args.job,
         "DPSGD_PLACES": args.places,
@@ -268,6 +269,7 @@ def _parser() -> OneLineParser:
     add("--places", type=count, metavar="N", help="the maximum number of learners on all hosts; required with --meet")
     add("--meet", type=options.addresses, metavar="HOST:PORT,...", help="rendezvous addresses, the same on all hosts")
     add("--secret-file", type=Path, metavar="FILE", help="holds the job's shared secret (default: $DPSGD_SECRET)")
+    add("--open", action="store_true", help="need no secret: whoever reaches the job can join and change its weights")
     add("--no-encrypt", action="store_true", help="use no TLS between hosts; pass it on all hosts of a trusted network")
     add(
         "--listen",
@@ -281,7 +283,7 @@ def _parser() -> OneLineParser:
         help="the address other hosts connect to (default: --listen), and the public numbers of --ports",
     )
     add("--ports", type=options.ports, metavar="FIRST-LAST", help="ports to listen on, one per learner (default: any)")
-    add("--job", default="", metavar="NAME", help="only learners with the same job name can join (default: --meet)")
+    add("--job", default="", metavar="NAME", help="only learners with this name can join (default: --meet, arguments)")
     add("--min-learners", type=count, metavar="N", help="start training once N have connected (default: --learners)")
     add("--quorum", type=count, metavar="N", help="with fewer than N learners, pause and finally fail (default: 1)")
     add(
@@ -392,6 +394,7 @@ def _complete(p: OneLineParser, args: argparse.Namespace) -> None:
             args.job = uuid.uuid4().hex
             args.secret = args.secret or secrets.token_hex()
         args.address = options.own_address(args.meet, args.listen, args.advertise)
+        options.check_secret(args.secret, args.open or options.is_open(), args.address, args.advertise)
         options.check_ports(args.ports or options.ANY_PORT, args.meet, args.learners)
         options.advertised(args.advertise, args.ports or options.ANY_PORT)
         args.gpus = divide_gpus(args.learners, args.ranks_per_learner)

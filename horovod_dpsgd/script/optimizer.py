@@ -502,6 +502,7 @@ class DecentralizedOptimizer(Wrapper):
             minutes: Also save when the last checkpoint is this old. `"auto"` is five minutes, or longer if saving would
                 take more than 2 % of the time. 0 disables it.
         """
+        self._run.note_folder(Path(folder))
         self._run.omits_frozen = omit_frozen
         return Checkpoint(self._run, Path(folder), every, keep, minutes).kept()
 

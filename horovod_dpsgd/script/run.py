@@ -295,6 +295,9 @@ class TrainingRun:
         if was_training:  # it was saved at its evaluation weights
             optimizer.train()
 
+    def note_folder(self, folder: Path) -> None:
+        """Called with the folder of `checkpointing()`."""
+
     def note_checkpoint(self, path: Path, step: int) -> None:
         """Called on the learner that has written a checkpoint, by any thread."""
 

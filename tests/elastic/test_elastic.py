@@ -136,7 +136,7 @@ def test_who_is_let_in_and_where_learners_listen(job, loaded_python, soak):
     with socket.create_connection(meet, HUNG) as browser, suppress(ConnectionResetError):
         browser.sendall(b"GET / HTTP/1.1\r\nHost: localhost\r\n\r\n")
         browser.makefile("rb").read()  # until the learner hangs up
-    by_hand = {"DPSGD_MEET": str(meet), "DPSGD_PLACES": "3"}
+    by_hand = {"DPSGD_MEET": str(meet), "DPSGD_PLACES": "3", "DPSGD_JOB": str(meet)}
     for place, keywords, line in [
         ("1", {}, "place 1 is taken"),
         ("2", {"inputs": 9}, "the model of learner 2 is not that of the job"),
@@ -146,6 +146,8 @@ def test_who_is_let_in_and_where_learners_listen(job, loaded_python, soak):
     ][: None if soak else 2]:
         done = run([loaded_python, *job.script(**keywords)], HUNG, 1, env=by_hand | {"DPSGD_PLACE": place})
         assert line in done.stderr
+    other = run([loaded_python, *job.script(seed=1)], HUNG, 1, env=by_hand | {"DPSGD_JOB": ""})
+    assert "its script has other arguments" in other.stderr and f"--job '{meet}'" in other.stderr
     job.finish(0, 1)
     late = run([loaded_python, *job.script()], HUNG, 0, env=by_hand | {"DPSGD_DONE": str(job.folder / "0.result")})
     assert "the job has ended" in late.stderr
@@ -179,6 +181,7 @@ def test_the_command_ends_when_too_few_learners_are_left_to_begin(tmp_path):
         ("--meet localhost:29400 setup.py", "--meet needs --places"),
         ("--places 4 --meet localhost setup.py", "is not HOST:PORT"),
         ("--places 4 --meet localhost:29400 --listen 0.0.0.0 setup.py", "one address of this host"),
+        ("--places 4 --meet localhost:29400 --advertise localhost setup.py", "has no secret"),
     ],
 )
 def test_a_wrong_command_is_one_line(words, line):

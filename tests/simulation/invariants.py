@@ -54,7 +54,9 @@ def job_ends(job):
 @invariant
 def success_means_saved(job):
     """When a launcher exits with status 0, the script has written the final model, and the library its checkpoint."""
-    if job.has_succeeded:
+    if job.has_succeeded and job.plan.saves_on_rank_0:
+        yield _final_block(job) or any(job.folder.glob("*/final-model-*.pt")), "the status is 0 without any model"
+    elif job.has_succeeded:
         yield _final_block(job), "the status is 0, but the final model was not written"
         saved = [each.step for each in job.history.checkpoints if each.time < job.succeeded_at and not each.is_local]
         yield max(saved, default=0) >= job.plan.steps, "the status is 0, but there is no final checkpoint"
@@ -97,7 +99,13 @@ def one_writer(job):
     """With a majority quorum, a mean has at most one writer. Without faults that holds for any quorum.
 
     After a learner has failed, the job may repeat a step and write its new mean, but never during the earlier write.
+    With any quorum, a smaller part of the job does not replace the final model of a larger one on a shared disk.
     """
+    written = [block for block in _blocks(job) if block.written_at and block.furthest >= job.plan.steps]
+    for earlier, later in combinations(sorted(written, key=lambda block: block.written_at), 2):
+        one, other = (set(block.means[0].inputs) for block in (earlier, later))
+        if job.plan.has_shared_disk and earlier.inside.run == later.inside.run and one.isdisjoint(other):
+            yield len(other) >= len(one), f"{len(other)} learner(s) replace the final model of {len(one)}"
     if job.plan.quorum == 1 and not job.struck <= {"kill", "exception", "divergence", "SIGTERM", "SIGUSR1"}:
         return
     failures = [script.process.ended_at for script in job.scripts if script.process.returncode]

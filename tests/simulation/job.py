@@ -67,6 +67,7 @@ class Host:
         return launcher.main()
 
     def script(self):
+        self.disk.mkdir(exist_ok=True)
         self._job.scripts.append(script := Script(self._job, self.disk))
         current().script = script
         script.run()

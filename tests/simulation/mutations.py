@@ -14,8 +14,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 PROTOCOL = {
-    "job/elastic": "count health learners lifecycle mean membership mesh network peer swap writer",
-    "script/elastic": "asynchronous_run joining run",
+    "job/elastic": "count health learners lifecycle mean membership mesh network parts peer swap writer",
+    "script/elastic": "asynchronous_run final_model joining run",
     "gossip/async_pairs": "elastic_pairs pair_protocol",
     "gossip/transports": "elastic",
 }

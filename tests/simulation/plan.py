@@ -66,6 +66,7 @@ class Plan:
     logs_every_step: whether the script reads `is_first` and takes a `latest_mean` after each step.
     logs_mean_loss, averages_metric: whether the script calls `mean_of` after each step, and in each evaluation.
     agrees_before_training: whether it shares its configuration and takes a mean before the job has begun.
+    saves_on_rank_0: whether the script asks for its rank instead of `is_first`, and has no `checkpointing()`.
     cannot_save: whether every writer raises the same error. must_fail: whether status 0 would be wrong.
     walking_weights: further weights, to which each learner adds noise in its first `walking_batches`.
     """
@@ -93,6 +94,7 @@ class Plan:
     averages_metric: bool = False
     agrees_before_training: bool = False
     min_learners: int | None = None
+    saves_on_rank_0: bool = False
     cannot_save: bool = False
     must_fail: bool = False
     walking_weights: int = 0

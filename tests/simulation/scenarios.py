@@ -3,6 +3,8 @@
 from dataclasses import replace
 from functools import partial
 
+import torch
+
 from horovod_dpsgd.job.elastic.membership import PlaceTaken
 from horovod_dpsgd.job.elastic.options import CUT_OFF
 from horovod_dpsgd.job.elastic.peer import Stage
@@ -620,3 +622,45 @@ def a_replacement_that_loses_its_only_donor_on_a_slow_link_begins_the_job_again(
 def the_wait_for_the_quorum_ends_inside_averaged_too(job):
     ((_, _, victim),) = job.strikes
     assert victim.process.returncode == CUT_OFF and victim.process.ended_at < job.faults_end_at
+
+
+LONE_HOST = {"hosts": (2, 1), "meet": (0, 1)}
+CUT_FOR_GOOD = fault("partition", "batch", count=9, victim=1, seconds=60)
+SLOW_BEHIND_THE_CUT = fault("hang", "batch", count=10, delay=3, victim=1, seconds=5)
+
+
+@scenario(CUT_FOR_GOOD, SLOW_BEHIND_THE_CUT, **LONE_HOST)
+def a_slower_minority_leaves_the_result_alone(job):
+    (writer,) = final_writers(job)
+    assert writer.process.host is job.hosts[0] and [host.statuses for host in job.hosts] == [[0], [0]]
+
+
+@scenario(CUT_FOR_GOOD, replace(SLOW_BEHIND_THE_CUT, victim=0), **LONE_HOST)
+def a_faster_minority_does_not_report_success(job):
+    (writer,) = final_writers(job)
+    assert writer.process.host is job.hosts[0] and job.hosts[1].statuses[0] == CUT_OFF
+
+
+@scenario(CUT_FOR_GOOD, fault("kill", "batch", count=10, delay=3, victim=1), **LONE_HOST)
+def a_replacement_behind_the_cut_leaves_the_result_alone(job):
+    (writer,) = final_writers(job)
+    assert writer.process.host is job.hosts[0] and restarts(job) == 1
+
+
+@scenario(fault("retired host", "batch", count=9, victim=0), **LONE_HOST)
+def a_minority_writes_the_result_if_the_majority_is_dead(job):
+    (writer,) = final_writers(job)
+    assert writer.process.host is job.hosts[1] and not restarts(job)
+
+
+@scenario(fault("retired host", "batch", count=9), **WITHOUT_STOPS, saves_on_rank_0=True)
+def the_job_saves_the_mean_if_the_script_saves_on_a_rank_0_that_is_gone(job):
+    (path,) = job.folder.glob("*/final-model-*.pt")
+    survivor = next(script for script in job.scripts if script.blocks)
+    survivor.model.load_state_dict(torch.load(path))
+    assert survivor.model.read().equals(survivor.blocks[-1].inside.model) and not final_writers(job)
+
+
+@scenario(**WITHOUT_STOPS, saves_on_rank_0=True)
+def a_job_without_faults_leaves_no_file_of_its_own(job):
+    assert final_writers(job) and not list(job.hosts[0].disk.iterdir())

@@ -1,6 +1,7 @@
 """The user's script, which notes what it observes."""
 
 import math
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -127,7 +128,7 @@ class Script:
         self._optimizer = optimizer = dpsgd.DecentralizedOptimizer(self._wrapped, self.model, **plan.keywords)
         self._scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, schedule)
         optimizer.register_state(self._scheduler, self.witness)
-        with optimizer.checkpointing(self.folder, every=plan.checkpoint_every):
+        with nullcontext() if plan.saves_on_rank_0 else optimizer.checkpointing(self.folder, plan.checkpoint_every):
             self.entry = self.state()
             for interval in self._intervals():
                 for samples in interval:
@@ -213,7 +214,7 @@ class Script:
             sleep(self._plan.evaluation_seconds)
             if self._plan.averages_metric:
                 self.metrics.append((ACCURACY, dpsgd.init().mean_of(ACCURACY)))
-            if saves and optimizer.is_first:
+            if saves and (dpsgd.rank() == 0 if self._plan.saves_on_rank_0 else optimizer.is_first):
                 block.is_first = True
                 self._write(block)
         block.after = self.state()

@@ -32,7 +32,7 @@ def _vary(plan, draw):
         data=draw.choice(["loader", "stream"]),
         accumulate=draw.choice([None, 3]),
     )
-    if plan.must_fail or any(fault.kind == "sys.exit(1)" for fault in plan.faults):
+    if plan.must_fail or plan.saves_on_rank_0 or any(fault.kind == "sys.exit(1)" for fault in plan.faults):
         return plan  # another fault or mean could change whether the job has to fail
     faults = [*plan.faults, plan.draw_fault_in(MOMENTS, draw)] if draw.random() < 0.7 else plan.faults
     return replace(plan, averages_metric=draw.random() < 0.4, faults=faults)

@@ -181,6 +181,7 @@ def _modules():
             os,
             _exit=lambda status: current().end(status),
             getpid=lambda: current().pid,
+            getcwd=lambda: str(current().host.disk),
             kill=lambda _own, number: current().send_signal(number),
             killpg=lambda *_: None,
             isatty=lambda _: False,

@@ -73,6 +73,7 @@ class Job:
         if run.method in ELASTIC:
             words = [sys.executable, "-m", "horovod_dpsgd.elastic", "--learners=1", f"--places={size}"]
             words += [f"--min-learners={size}", f"--meet={meet}", f"--silence={TIMEOUT}"]
+            words += ["--job=comparison"]  # the scripts' arguments differ
         elif run.method == "mpirun":  # one launcher starts all
             if index:
                 return

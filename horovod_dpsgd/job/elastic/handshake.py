@@ -37,7 +37,7 @@ from horovod_dpsgd.job.elastic.malformed import Malformed, decoding, field
 from horovod_dpsgd.job.elastic.options import Address
 from horovod_dpsgd.job.elastic.timeouts import HANDSHAKE_TIMEOUT
 
-PROTOCOL = b"DPSGD/13"
+PROTOCOL = b"DPSGD/14"
 TOKEN = 32  # bytes of a nonce, and of an HMAC-SHA256
 # Bytes of a signed message
 MAX_FROM_CLIENT = 2**16

@@ -39,6 +39,7 @@ class Leader:
         membership: Exists only on the leader itself.
         stage, training: This learner's stage, and the places of all that train, as of the last `call`. Unlike the
             network's, they are equal on all ranks.
+        has_told_rank: Whether the script has called `rank()` since its last step.
     """
 
     membership: Membership
@@ -53,6 +54,7 @@ class Leader:
         self.place, self.options = ranks.scatter(start)
         self.stage = int(Stage.STARTING)
         self.training = [self.place]
+        self.has_told_rank = False
 
     def call[Result](self, work: Callable[[Membership], Result]) -> Result:
         """Return the leader's result of `work` on all ranks."""
@@ -200,13 +202,12 @@ def _check_process() -> None:
 
 def _join() -> Membership:
     options = Options.from_environment()
-    if not options.secret and os.environ.get("LOCAL_RANK", "0") == "0":
-        log.warning(
-            "this job has no secret, so whoever reaches %s can read and change its weights: use --secret-file or "
-            "DPSGD_SECRET",
-            options.meet[0],
-        )
     membership = Membership(Network(options))
+    if not (options.secret or options.open) and os.environ.get("LOCAL_RANK", "0") == "0":
+        log.warning(
+            "this job has no secret, so every user of this host can read and change its weights: use --secret-file or "
+            "DPSGD_SECRET"
+        )
     membership.lifecycle.watch_exit()
     processes.at_orderly_exit(membership.lifecycle.leave)
     processes.at_failed_exit(membership.lifecycle.fail)

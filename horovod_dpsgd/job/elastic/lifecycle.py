@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 from horovod_dpsgd.job.elastic import records
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.options import CUT_OFF
+from horovod_dpsgd.job.elastic.parts import Parts
 from horovod_dpsgd.job.elastic.peer import JobOutcome, Peer, Stage
 from horovod_dpsgd.job.elastic.probes import Probes
 from horovod_dpsgd.job.elastic.timeouts import HEARTBEAT
@@ -35,6 +36,7 @@ log = logging.getLogger(__name__)
 RESTART = 1  # an exit status after which the launcher starts a replacement
 LOST_WRITER = "the first learner was lost before it could save the result"
 RESULT_NOT_WRITTEN = "the job has failed, since the first learner could not write the result"
+MINORITY = "it is cut off from a larger part of the job, which writes the result"
 WATCHED = 4  # the number of learners on other hosts whose addresses the launcher gets
 
 
@@ -47,6 +49,8 @@ class Lifecycle:
 
     Attributes:
         writer: Follows who is first. This class withholds that role from a learner that is cut off or left over.
+        parts: Finds a larger part of the job, from which this one is cut off.
+        write_model: Writes the model in the script's stead, for the given reason. Returns why that has failed.
         signals: Those that the script defers until its next checkpoint.
         has_good_mean: Whether the script has got a mean of good weights since its last step.
     """
@@ -55,6 +59,8 @@ class Lifecycle:
         self._network = network
         self._options = network.options
         self.writer = WriterRole(network)
+        self.parts = Parts(network)
+        self.write_model: Callable[[str], str | None] = lambda _reason: None
         self.probes = Probes(network)
         self._record = network.record
         self.signals: DeferredSignals | None = None
@@ -94,11 +100,14 @@ class Lifecycle:
             self._record.set(records.HAS_STATE)
         self._exit_status = None  # the script has caught its SystemExit
         self.has_good_mean = False
+        self.parts.note_members(training.values())
         self.writer.note_step(training)
         self.writer.decide(self._has_result())
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
         self._exit_status = None
+        places = {member.place for member in members}
+        self.parts.note_members(peer for place, peer in self._network.training().items() if place in places)
         self.writer.note_mean(members, is_of_weights)
         self.writer.decide(self._has_result())
 
@@ -107,7 +116,9 @@ class Lifecycle:
         local = self._record.of_all(records.FOUND_JOB)
         remote = [peer for peer in training.values() if records.Record(peer.status.record).id not in local]
         chosen = random.SystemRandom().sample(remote, min(len(remote), WATCHED))
+        self.parts.note_partners(remote)
         if chosen:
+            self._record.set(records.RUN_ID, self._network.status.run_id)
             self._record.set(records.REMOTE_LEARNERS, json.dumps([[*p.address, p.status.run_id] for p in chosen]))
         if remote and not self._options.done and len(training) + 1 > self.earlier_size():
             self._record.set(records.JOB_SIZE, len(training) + 1)
@@ -128,6 +139,7 @@ class Lifecycle:
         """
         may_write = not (self._is_aborted or self.better_run_id()) and (may_wait or self._has_quorum())
         if may_write:
+            self.parts.read()
             self.check()
         is_first = self.writer.decide(may_write and self._has_result())
         self.writer.note_read(is_first)
@@ -161,7 +173,7 @@ class Lifecycle:
     def _has_result(self) -> bool:
         """Return whether this learner's model may stand for the job's."""
         is_fit = self._network.status.has_good_weights or self.has_good_mean or self.have_all_diverged()
-        return is_fit and not self.has_first_finished()
+        return is_fit and not (self.has_first_finished() or self.parts.must_yield())
 
     def have_all_diverged(self) -> bool:
         """Lost learners count until they are replaced: if one had not diverged, the job need not."""
@@ -250,10 +262,11 @@ class Lifecycle:
             self._abort(*(("the job has ended without it", 0) if self.is_done() else (reason, CUT_OFF)))
 
     def is_done(self) -> bool:
-        """Return whether another learner or the supervisor reports that the job has ended."""
+        """Return whether another learner, the disk or the supervisor reports that the job has ended."""
         has_succeeded = self._network.status.outcome == JobOutcome.SUCCEEDED
         has_succeeded |= "0" in self._record.of_all(records.EXIT_STATUS).values()
         has_succeeded |= bool(self._record.latest(records.JOB_ENDED))
+        has_succeeded |= self.parts.has_other_succeeded()
         return has_succeeded or (self._options.done is not None and os.path.exists(self._options.done))
 
     def _has_exited_with_zero(self, peer: Peer) -> bool:
@@ -297,7 +310,7 @@ class Lifecycle:
         except BaseException as error:  # Python would print it and exit with 0, which ends the job as a success
             problem = f"{error!r} has interrupted its wait for the job's result"
         if problem:
-            self._exit(problem)
+            self._exit(problem, CUT_OFF if problem == MINORITY else RESTART)
         if self.is_done():
             self._record.set(records.FINISHED)
         network.leave()
@@ -313,12 +326,12 @@ class Lifecycle:
     def _let_others_hear(self) -> None:
         self.probes.flush(self._network.peers.copy().values())
 
-    def _exit(self, problem: str) -> NoReturn:
+    def _exit(self, problem: str, status: int = RESTART) -> NoReturn:
         log.error("learner %d fails: %s", self._network.status.place, problem)
         self._let_others_hear()
         sys.stdout.flush()
         # An exit handler has no other way to change the status
-        os._exit(BAD_INPUT if self._record_failure() else RESTART)
+        os._exit(BAD_INPUT if self._record_failure() else status)
 
     def _finish(self) -> str | None:
         """Wait for the job's outcome, or until others are so far ahead that they will fail. Returns any problem."""
@@ -326,8 +339,10 @@ class Lifecycle:
         own = self._network.status
         training = self._network.training()
         self._known |= training
+        self.parts.read()
+        is_first = own.is_first and not self.parts.must_yield()
         if own.stage == Stage.TRAINING:
-            network.announce(stage=Stage.FINISHED)
+            network.announce(stage=Stage.FINISHED, is_first=is_first)
 
         def is_overrun() -> bool:
             last = own.step + network.tolerances.overrun
@@ -337,12 +352,19 @@ class Lifecycle:
         self._wait_at_end(lambda: [] if is_overrun() else list(network.training().values()))
         if is_overrun():
             return None
-        if own.is_first and (problem := self._decide_outcome(training)):
+        if is_first and (problem := self._decide_outcome(training)):
             return problem
         self._wait_at_end(self._deciding)
         if self._has_job_failed():
             return RESULT_NOT_WRITTEN
-        return None if self.is_done() else LOST_WRITER
+        self.parts.read()
+        if self.is_done():
+            return None
+        if not self.parts.must_yield():
+            return LOST_WRITER
+        if self.writer.is_best_member():  # the larger part may yet fail
+            self.write_model("this learner is cut off from a larger part of the job")
+        return MINORITY
 
     def _decide_outcome(self, training: dict[int, Peer]) -> str | None:
         """Decide how the job has ended. Returns why it has not succeeded.
@@ -358,8 +380,16 @@ class Lifecycle:
         if self.writer.has_lost_earlier_block():  # a checkpoint may have followed, so a resume would not repeat it
             self._network.announce(outcome=JobOutcome.FAILED)
             return "the first learner was lost in the last averaged() block. Save the model after the last step, too"
+        if not self._has_rank_0_finished() and (problem := self.write_model("rank 0 has not reached the job's end")):
+            self._network.announce(outcome=JobOutcome.FAILED)
+            return problem
+        self.parts.note_success()
         self._network.announce(outcome=JobOutcome.SUCCEEDED)
         return None
+
+    def _has_rank_0_finished(self) -> bool:
+        self.note_finished()
+        return 0 in (self._network.status.place, *(peer.status.place for peer in self._finished()))
 
     def _deciding(self) -> list[Peer]:
         """Return the learners that may still announce the outcome."""

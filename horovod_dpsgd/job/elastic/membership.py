@@ -125,6 +125,8 @@ class Membership:
 
     def _why_not_admitted(self) -> str | None:
         """Like `_why_not_connected`, but it lets younger learners pass if this one cannot get all of its links."""
+        if self.network.other_experiment:  # beside that job, this host would train alone
+            raise MachineError(self.network.other_experiment)
         is_unlinked = time.monotonic() > self._started + self.options.silence and bool(self._unreachable())
         if is_unlinked and not self.network.status.is_unlinked and self.network.training():
             self.network.announce(is_unlinked=True)

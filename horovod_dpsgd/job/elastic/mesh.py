@@ -32,7 +32,7 @@ from horovod_dpsgd.job.elastic.connection import accept, connect, listen
 from horovod_dpsgd.job.elastic.handshake import Handshake, Refused
 from horovod_dpsgd.job.elastic.link import Link
 from horovod_dpsgd.job.elastic.malformed import decoding, field
-from horovod_dpsgd.job.elastic.options import Address, Options, is_own, own_address
+from horovod_dpsgd.job.elastic.options import Address, Options, check_secret, is_own, own_address
 from horovod_dpsgd.job.elastic.peer import Outbox, Peer, Stage, Status
 from horovod_dpsgd.job.elastic.timeouts import HANDSHAKE_TIMEOUT, RETRY
 from horovod_dpsgd.system import tcp
@@ -47,12 +47,17 @@ KNOWN_HOSTS = 2  # times the places: how many hosts are remembered, so that thos
 MAX_WARNINGS = 100  # so that unauthenticated clients cannot fill the log
 
 
+class OtherExperiment(Refused):
+    """The other side runs its script with other arguments, and no --job says that both belong together."""
+
+
 class Discovery(ABC):
     """The half of `Network` that finds other learners and admits them.
 
     Attributes:
         changed: Guards all attributes, and is notified when a message is received or sent, or a link opens or closes.
         answers: For each rendezvous address, the learners that it has listed last, or why it has not answered.
+        other_experiment: Why this learner must not train, if --meet leads to a job with other arguments.
     """
 
     def __init__(self, options: Options) -> None:
@@ -66,6 +71,7 @@ class Discovery(ABC):
         self.status = Status(time.time_ns(), {}, host=socket.gethostname())
         self.peers: dict[Address, Peer] = {}
         self.answers: dict[Address, set[Address] | str] = {}
+        self.other_experiment = ""
         self._unanswered = set(options.meet)
         self._hosts: list[Address] = []  # the rendezvous of those that have been in the job, the latest one last
         self._kind = f"with {options.places} places (version {import_module('horovod_dpsgd').__version__})"
@@ -108,6 +114,7 @@ class Discovery(ABC):
     def _listen_at(self, ip_address: str) -> None:
         """Open this learner's own port. Raises MachineError if that fails."""
         options = self.options
+        check_secret(options.secret, options.open, ip_address, options.advertise)
         rendezvous_port = self.options.meet[0].port
         self._listener = listen(ip_address, [port for port in options.ports if port != rendezvous_port])
         self.options = replace(options, listen=ip_address)
@@ -280,6 +287,8 @@ class Discovery(ABC):
                 self._note_answer(address, learners)
                 self._connect_all(learners)
         except OSError as error:
+            if isinstance(error, OtherExperiment) and address in self.options.meet:
+                self.other_experiment = f"cannot join the job at {address}: {error}"
             self._note_answer(address, str(error))
             self._warn_if_refused(address, error)
         finally:
@@ -329,6 +338,7 @@ class Discovery(ABC):
         return more | {
             "job": self.options.job,
             "kind": self._kind,
+            "needs_equal_arguments": self.options.needs_equal_arguments,
             "is_known_by_secret": self.options.has_default_job and bool(self.options.secret),
             "arguments": self._arguments,
             "status": self.status.as_json(),
@@ -354,11 +364,16 @@ class Discovery(ABC):
             raise Refused(f"it advertises {other}, too: give each its own --advertise or --ports")
         if Stage.ENDED in (self.status.stage, status.stage):
             return None, {other, *listed}
-        if field(greeting, "arguments", int) != self._arguments:  # only a warning: paths and devices may differ
+        if field(greeting, "arguments", int) != self._arguments:
+            if self.options.needs_equal_arguments and field(greeting, "needs_equal_arguments", bool):
+                raise OtherExperiment(
+                    "its script has other arguments. For a second experiment, choose another port in --meet. If only "
+                    f"paths or devices differ, name the job: --job '{self.options.job}'"
+                )
             self._warn_once(
                 ("arguments", greeting["arguments"]),
                 f"the script of the learner at {other} has other arguments, and their weights will be averaged. "
-                "If these are two experiments, stop them and give each its own port in --meet",
+                "If these are two experiments, stop them and give each its own --job",
             )
         self._remember_hosts([*(host for host in absent_hosts if host not in self._hosts), self._rendezvous_of(other)])
         peer = Peer(other, Outbox(link, self.changed, self._fail), status, self.changed) if is_kept else None

@@ -58,9 +58,11 @@ class Options:
         advertise: The name or address at which others reach this learner, if not `listen`.
         ports: The ports, of which it listens on one.
         secret: What learners prove to each other; empty if anybody may join. It may come from DPSGD_SECRET_FILE.
+        open: Whether a job without a secret may listen beyond this host.
         encrypt: Whether links between hosts use TLS, if there is a secret.
         published: For each of `ports`, the number under which other hosts reach it; empty if they are the same.
         has_default_job, has_default_address: Whether DPSGD_JOB and DPSGD_LISTEN are unset, so that both may change.
+        compares_settings: Whether the program itself refuses another experiment, so that its arguments may differ.
     """
 
     meet: Sequence[Address]
@@ -77,13 +79,20 @@ class Options:
     quorum: int = 1
     encrypt: bool = True
     published: Sequence[int] = ()
+    open: bool = False
     has_default_job: bool = False
     has_default_address: bool = False
+    compares_settings: bool = False
 
     @property
     def spans_hosts(self) -> bool:
         """Whether other hosts can join."""
-        return bool(self.advertise) or not ipaddress.ip_address(self.listen).is_loopback
+        return _spans_hosts(self.listen, self.advertise)
+
+    @property
+    def needs_equal_arguments(self) -> bool:
+        """Whether only the script's arguments tell this job from another experiment with the same address."""
+        return self.has_default_job and not self.compares_settings
 
     @classmethod
     def from_environment(cls) -> Options:
@@ -125,8 +134,29 @@ class Options:
             quorum=quorum,
             encrypt=_read("ENCRYPT", _switch, True),
             published=published,
+            open=is_open(),
             has_default_job=not _read("JOB", str),
             has_default_address=not listen,
+            compares_settings=_read("COMPARES_SETTINGS", _switch, False),
+        )
+
+
+def _spans_hosts(listen: str, advertise: str | None) -> bool:
+    return bool(advertise) or not ipaddress.ip_address(listen).is_loopback
+
+
+def is_open() -> bool:
+    """Return whether DPSGD_OPEN asks for a job that needs no secret."""
+    return bool(_read("OPEN", _switch, False))
+
+
+def check_secret(secret: str, is_open: bool, listen: str, advertise: str | None) -> None:
+    """Raise MachineError if other hosts could join without a secret, and the user has not asked for that."""
+    if _spans_hosts(listen, advertise) and not (secret or is_open):
+        raise MachineError(
+            f"this job has no secret, so whoever reaches {advertise or listen} could read and change its weights. "
+            "Create one with `openssl rand -hex 32 > job.secret`, and give all hosts --secret-file job.secret "
+            "(DPSGD_SECRET_FILE). On a network that you trust, --open (DPSGD_OPEN=1) does without"
         )
 
 

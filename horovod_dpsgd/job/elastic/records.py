@@ -21,6 +21,7 @@ HAS_STATE = "has-state"
 HAS_TRAINED = "has-trained"
 FINISHED = "finished"
 JOB_NAME = "job-name"
+RUN_ID = "run-id"  # only if the job has other launchers
 JOB_FAILED = "job-failed"
 WRITER_ERROR = "writer-error"  # see `Status`
 JOB_SIZE = "job-size"  # only if the job has other launchers, and so can end without this one's knowing

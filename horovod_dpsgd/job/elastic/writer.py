@@ -69,7 +69,12 @@ PendingWrites = dict[tuple[int, ...], Peer | None]
 
 
 class WriterRole:
-    """Follows who is first, as this learner sees it. Its own role is `Status.is_first`."""
+    """Follows who is first, as this learner sees it. Its own role is `Status.is_first`.
+
+    Attributes:
+        is_writing: Whether the script has taken a mean of the weights since the last step, and then read `is_first` as
+            True.
+    """
 
     def __init__(self, network: Network) -> None:
         self._network = network
@@ -81,7 +86,7 @@ class WriterRole:
         self._pending: PendingWrites = {}  # since the last step
         self._earlier_pending: PendingWrites = {}  # of the last `averaged()` block before the last step
         self._has_averaged = False  # whether the script has taken a mean of the weights since the last step
-        self._is_writing = False  # whether it has read `is_first` as True since then
+        self.is_writing = False
         network.set_status(writer_error=json.loads(network.record.latest(records.WRITER_ERROR) or "[]"))
 
     def note_step(self, training: dict[int, Peer]) -> None:
@@ -100,7 +105,7 @@ class WriterRole:
 
     def _end_writing(self) -> None:
         """Settle what the script has written, or has left to others, between the last two steps."""
-        if self._is_writing:  # the script has reached another step, so its writing has succeeded
+        if self.is_writing:  # the script has reached another step, so its writing has succeeded
             self._clear_error()
         # The last `averaged()` block may turn out to be the job's result, so follow it until its writer confirms it
         if self._has_averaged and self._pending:
@@ -109,7 +114,7 @@ class WriterRole:
         self._earlier_pending = {index: writer for index, writer in unconfirmed.items() if writer}
         self._pending = {}
         self._has_averaged = False
-        self._is_writing = False
+        self.is_writing = False
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
         """Call it after a mean of the weights, and after the means of numbers that follow before the next step."""
@@ -128,6 +133,10 @@ class WriterRole:
         network.note(is_first=is_first)
         return is_first
 
+    def is_best_member(self) -> bool:
+        """Return whether this learner has the best claim among those of the last step or mean."""
+        return choose_writer(self._members) == self._network.status.place
+
     def _absent(self) -> list[Candidate]:
         """Return the former partners that are still linked, but took no part in the last step or mean."""
         with self._network.changed:
@@ -145,7 +154,7 @@ class WriterRole:
         if self._network.status.stage == Stage.TRAINING and not self._network.saving_what:
             if self._has_averaged:
                 self._earlier_pending = {}  # this block's result replaces that of the earlier one
-                self._is_writing |= is_first
+                self.is_writing |= is_first
             if not is_first:
                 self.rely_on(self._first)
 
@@ -188,7 +197,7 @@ class WriterRole:
 
     def note_error(self, error: BaseException) -> bool:
         """Tell the job if the script has raised `error` in writing. Returns whether the previous writer did so too."""
-        if not self._is_writing:
+        if not self.is_writing:
             return False
         lines = [line for _, line in traceback.walk_tb(error.__traceback__)]
         checksum = 1 + zlib.crc32(repr((type(error).__name__, lines)).encode())

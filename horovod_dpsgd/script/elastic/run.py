@@ -5,6 +5,7 @@ All ranks of a learner run this code together. What depends on other learners is
 
 import logging
 import math
+import os
 import time
 import weakref
 import zlib
@@ -39,6 +40,7 @@ from horovod_dpsgd.parameters import checksum
 from horovod_dpsgd.pytorch import dtensor, samplers
 from horovod_dpsgd.script import mean
 from horovod_dpsgd.script.elastic import rank_states, trained_parameters
+from horovod_dpsgd.script.elastic.final_model import FinalModel
 from horovod_dpsgd.script.elastic.joining import PROGRESS, WEIGHTS, WHOLE, Joining, is_ahead
 from horovod_dpsgd.script.elastic.schedules import has_unregistered_scheduler
 from horovod_dpsgd.script.run import TrainingRun, stateful
@@ -94,7 +96,11 @@ class ElasticRun(TrainingRun):
         self._required: dict[str, Any] = {}  # see `require_equal`
         self._of_model = _model_layout(self.algorithm)
         self._weights_taken: int | None = None  # their checksum, from taking them over until the first step
+        folder = Path(os.getcwd())
+        self._final_model = FinalModel(participant, leader, folder)
         if self._membership:
+            self._membership.lifecycle.write_model = self._final_model.write
+            self._membership.lifecycle.parts.folders.add(folder)
             self._membership.network.stall_timeout = everyone.stall_timeout
             self._membership.network.monitor.local_steps = self._lag
             self._membership.network.tolerances = Tolerances.of(self._lag)
@@ -125,6 +131,8 @@ class ElasticRun(TrainingRun):
                 if self._membership:
                     self._membership.lifecycle.note_exit(exit_.code)
                 raise
+            if self._membership:
+                self._final_model.note_mean()
 
     def _averaged(self, others: tuple[mean.Weights, ...]) -> AbstractContextManager[None]:
         return super().averaged(*others)
@@ -200,6 +208,11 @@ class ElasticRun(TrainingRun):
         """By default it keeps a frozen base, since users may load all of its "model"."""
         combine = partial(rank_states.combined, ranks=self._ranks)
         return self._checkpoint(self._ranks.is_leader, not self.omits_frozen, combine)
+
+    def note_folder(self, folder: Path) -> None:
+        self._final_model.has_checkpoints = True
+        if self._membership:
+            self._membership.lifecycle.parts.folders.add(folder.expanduser().absolute())
 
     def read_checkpoint(self, read: Callable[[], Any]) -> Any:
         """Return this rank's part of what `read` returns on the leader. `Joining` finds the newest of all learners."""
@@ -326,6 +339,7 @@ class ElasticRun(TrainingRun):
 
     def end_step(self) -> None:
         super().end_step()
+        self._final_model.note_step()
         if self._membership:
             self._membership.network.note(step=self.algorithm.step, trained=self.progress.batches)
             if self.progress.own_steps == 1:

@@ -138,6 +138,7 @@ def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) ->
     lacks_recipe = args.resume and args.output and not os.path.exists(args.output / CONFIG)
     with _reporting_errors():
         recipe = None if lacks_recipe else checked_recipe()
+    os.environ["DPSGD_COMPARES_SETTINGS"] = "1"  # the recipe, the code and the data
     learners = init()
     leader = cast(ElasticLearners, learners).leader
     if recipe is None:

@@ -508,6 +508,12 @@ def test_a_short_secret_is_accepted_with_a_warning(monkeypatch, caplog, secret, 
     assert ("short enough to be guessed" in caplog.text) == is_short
 
 
+def test_a_job_that_other_hosts_can_join_needs_a_secret_unless_it_is_open():
+    with Networks(2, secret="", advertise="localhost") as job:
+        assert "has no secret" in error_line(MachineError, job.add)
+        job.add(open=True)
+
+
 def test_the_secret_is_read_without_its_newline_and_never_shown(tmp_path, job):
     (tmp_path / "secret").write_text(f"{SECRET}\n")
     assert options.read_secret(tmp_path / "secret") == SECRET and SECRET not in repr(job[0].options)
