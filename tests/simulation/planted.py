@@ -110,8 +110,8 @@ BUGS = {
     ),
     "success_without_a_writer": Bug(
         "job.elastic.lifecycle:Lifecycle._finish",
-        "None if self.is_done() else LOST_WRITER",
-        "None",
+        "return LOST_WRITER",
+        "return None",
         "success_means_saved",
         "a_lost_block_after_the_final_checkpoint_is_repeated_alone",
     ),

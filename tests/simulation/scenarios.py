@@ -272,7 +272,7 @@ def a_learner_that_stops_last_does_not_replace_the_files_of_the_others(job):
 
 @scenario(
     fault("SIGTERM", "batch", count=4, victim=0),
-    fault("SIGTERM", "batch", count=10, victim=1),
+    fault("SIGTERM", "batch", count=11, victim=1),
     **PAIR,
     **WITHOUT_STOPS,
     steps=16,

@@ -106,9 +106,10 @@ class Lifecycle:
 
     def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
         self._exit_status = None
+        training = self._network.training()
         places = {member.place for member in members}
-        self.parts.note_members(peer for place, peer in self._network.training().items() if place in places)
-        self.writer.note_mean(members, is_of_weights)
+        self.parts.note_members(peer for place, peer in training.items() if place in places)
+        self.writer.note_mean(members, training, is_of_weights)
         self.writer.decide(self._has_result())
 
     def _note_other_hosts(self, training: dict[int, Peer]) -> None:

@@ -26,7 +26,7 @@ class Part(NamedTuple):
 
     Attributes:
         members: The start times of its learners.
-        step: At which it was formed, or has succeeded.
+        step: At which it was formed, or has succeeded. It tells two lines of the same learners apart.
     """
 
     members: list[int]
@@ -46,9 +46,8 @@ class Parts:
         self._network = network
         self._partners: dict[int, Peer] = {}  # of other hosts, by their start times
         self._members = {network.status.born}
-        self._step_by_size: dict[int, int] = {}  # the last step at which this learner's part had that size
         self._is_split = False
-        self._noted: set[int] = set()  # the members that this learner has last written down
+        self._over: list[Part] = []  # those that this learner's part has outgrown, or has joined
         self._found: list[Part] = []
         self._has_earlier_run_succeeded = False
 
@@ -59,11 +58,12 @@ class Parts:
     def note_members(self, others: Iterable[Peer]) -> None:
         """Call it with the other learners of each step and mean."""
         own = self._network.status
+        before = self._members
         self._members = {own.born, *(peer.status.born for peer in others)}
-        self._step_by_size[len(self._members)] = own.step
         self._is_split = any(peer.is_lost and peer.status.stage < Stage.FINISHED for peer in self._partners.values())
-        if self._members != self._noted:
-            self._noted = self._members
+        if self._members - before:  # a cut may have been mended
+            self._over = [part for part in self._parts_of(own.run_id) if not self._is_larger_rival(part)]
+        if self._members != before:
             self._write(Part(sorted(self._members), own.step))
 
     def note_success(self) -> None:
@@ -88,14 +88,11 @@ class Parts:
 
     def must_yield(self) -> bool:
         """Return whether the result is another part's."""
-        rivals = (part for part in self._found if self._members.isdisjoint(part.members))
-        return self.has_other_succeeded() or any(self._is_larger(part) for part in rivals)
+        return self.has_other_succeeded() or any(map(self._is_larger_rival, self._found))
 
-    def _is_larger(self, part: Part) -> bool:
-        """A part does not count if this one has since been as large: the cut was mended then."""
-        size = len(part.members)
-        steps = [step for own_size, step in self._step_by_size.items() if own_size >= size]
-        return size > len(self._members) and part.step >= max(steps, default=0)
+    def _is_larger_rival(self, part: Part) -> bool:
+        is_rival = self._members.isdisjoint(part.members) and part not in self._over
+        return is_rival and len(part.members) > len(self._members)
 
     def _paths(self, run_id: int) -> Collection[Path]:
         return [folder / f"{PREFIX}{run_id}" for folder in self.folders]

@@ -116,11 +116,11 @@ class WriterRole:
         self._has_averaged = False
         self.is_writing = False
 
-    def note_mean(self, members: list[Candidate], is_of_weights: bool) -> None:
+    def note_mean(self, members: list[Candidate], training: dict[int, Peer], is_of_weights: bool) -> None:
         """Call it after a mean of the weights, and after the means of numbers that follow before the next step."""
         self._members = members
         self._quorum = self._network.options.quorum
-        self._others = self._network.training()
+        self._others = training
         if is_of_weights and not self._network.saving_what:  # the library's own saves do not count
             self._has_averaged = True
 

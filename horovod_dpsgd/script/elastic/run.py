@@ -100,7 +100,8 @@ class ElasticRun(TrainingRun):
         self._final_model = FinalModel(participant, leader, folder)
         if self._membership:
             self._membership.lifecycle.write_model = self._final_model.write
-            self._membership.lifecycle.parts.folders.add(folder)
+            done = leader.options.done
+            self._membership.lifecycle.parts.folders |= {folder, done.parent} if done else {folder}
             self._membership.network.stall_timeout = everyone.stall_timeout
             self._membership.network.monitor.local_steps = self._lag
             self._membership.network.tolerances = Tolerances.of(self._lag)

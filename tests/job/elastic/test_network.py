@@ -349,7 +349,7 @@ def swap_weights(job, weights):
 
 @pytest.mark.parametrize(
     ("settings", "is_readable"),
-    [({}, False), ({"encrypt": False}, True), ({"secret": ""}, True)],
+    [({}, False), ({"encrypt": False}, True), ({"secret": "", "open": True}, True)],
     ids=["two hosts", "turned off", "no secret"],
 )
 def test_a_forwarder_between_two_hosts_sees_no_weights(settings, is_readable):

@@ -33,7 +33,7 @@ def test_a_writers_error_counts_as_repeated_unless_a_write_has_succeeded_since(s
 
         def writing():
             role = WriterRole(network)
-            role.note_mean([Candidate.of(network.status)], is_of_weights=True)
+            role.note_mean([Candidate.of(network.status)], network.training(), is_of_weights=True)
             role.note_read(is_first=True)
             return role
 
