@@ -146,7 +146,7 @@ def test_who_is_let_in_and_where_learners_listen(job, loaded_python, soak):
     ][: None if soak else 2]:
         done = run([loaded_python, *job.script(**keywords)], HUNG, 1, env=by_hand | {"DPSGD_PLACE": place})
         assert line in done.stderr
-    other = run([loaded_python, *job.script(seed=1)], HUNG, 1, env=by_hand | {"DPSGD_JOB": ""})
+    other = run([loaded_python, *job.script(seed=1)], HUNG, 2, env=by_hand | {"DPSGD_JOB": ""})
     assert "its script has other arguments" in other.stderr and f"--job '{meet}'" in other.stderr
     job.finish(0, 1)
     late = run([loaded_python, *job.script()], HUNG, 0, env=by_hand | {"DPSGD_DONE": str(job.folder / "0.result")})

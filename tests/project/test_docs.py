@@ -181,6 +181,7 @@ def test_every_data_and_model_option_is_described(program_reference):
 
 def test_every_environment_variable_is_described():
     internal = {"LAST_ADDRESS", "LAUNCHER_PID", "RECORD", "RECORDS", "STORE_PORT"}  # from a launcher to its processes
+    internal.add("COMPARES_SETTINGS")  # from a training command to its learner
     used = set()
     for folder in ("horovod_dpsgd", "benchmarks"):
         for source in (REPOSITORY / folder).rglob("*.py"):

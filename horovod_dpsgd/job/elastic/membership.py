@@ -28,6 +28,7 @@ from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.job.elastic.timeouts import DISCOVERY_SECONDS, REUNION
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
+from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
 log = logging.getLogger(__name__)
 
@@ -126,7 +127,8 @@ class Membership:
     def _why_not_admitted(self) -> str | None:
         """Like `_why_not_connected`, but it lets younger learners pass if this one cannot get all of its links."""
         if self.network.other_experiment:  # beside that job, this host would train alone
-            raise MachineError(self.network.other_experiment)
+            log.error("%s", self.network.other_experiment)
+            raise LeftOver(BAD_INPUT)
         is_unlinked = time.monotonic() > self._started + self.options.silence and bool(self._unreachable())
         if is_unlinked and not self.network.status.is_unlinked and self.network.training():
             self.network.announce(is_unlinked=True)

@@ -112,7 +112,7 @@ class Parts:
         Args:
             must_exist: Whether to create them. NFS would remember for a minute that a file was missing.
         """
-        parts = []
+        parts: list[Part] = []
         for path in self._paths(run_id):
             try:
                 with open(os.open(path, os.O_RDONLY | (os.O_CREAT if must_exist else 0), 0o666), "rb") as file:
