@@ -192,7 +192,7 @@ class DecentralizedOptimizer(Wrapper):
         named = open_switches | ({"rescale_updates": True} if slow_momentum else {})
         named = _given(named, topology=None if topology_name == AUTO else topology_name, compression=own_compression)
 
-        job = replace(connecting.connect_any(), stall_timeout=stall_timeout)
+        job = connecting.connect_any().with_timeout(stall_timeout)
         horovod_compat.check_job(job)
         job.whereabouts.stall_hint = horovod_compat.stall_hint
         if is_elastic:
@@ -512,6 +512,7 @@ class DecentralizedOptimizer(Wrapper):
             resume_step: Go back to the checkpoint of this step, and move the later ones to a subfolder. A run does so
                 only once, so a restart with the same value resumes from the newest checkpoint.
         """
+        self._run.note_folder(Path(folder))
         self._run.omits_frozen = omit_frozen
         return Checkpoint(self._run, Path(folder), every, keep, minutes, resume_step).kept()
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from horovod_dpsgd.errors import MachineError
-from horovod_dpsgd.job import coded_mean
+from horovod_dpsgd.job import coded_mean, shutdown
 from horovod_dpsgd.job.coded_mean import Coding
 from horovod_dpsgd.job.elastic.mailbox import PeerMailbox
 from horovod_dpsgd.job.elastic.mean import mean
@@ -39,6 +39,7 @@ class Leader:
         membership: Exists only on the leader itself.
         stage, training: This learner's stage, and the places of all that train, as of the last `call`. Unlike the
             network's, they are equal on all ranks.
+        has_told_rank: Whether the script has called `rank()` since its last step.
     """
 
     membership: Membership
@@ -53,6 +54,7 @@ class Leader:
         self.place, self.options = ranks.scatter(start)
         self.stage = int(Stage.STARTING)
         self.training = [self.place]
+        self.has_told_rank = False
 
     def call[Result](self, work: Callable[[Membership], Result]) -> Result:
         """Return the leader's result of `work` on all ranks."""
@@ -200,13 +202,12 @@ def _check_process() -> None:
 
 def _join() -> Membership:
     options = Options.from_environment()
-    if not options.secret and os.environ.get("LOCAL_RANK", "0") == "0":
-        log.warning(
-            "this job has no secret, so whoever reaches %s can read and change its weights: use --secret-file or "
-            "DPSGD_SECRET",
-            options.meet[0],
-        )
     membership = Membership(Network(options))
+    if not (options.secret or options.open) and os.environ.get("LOCAL_RANK", "0") == "0":
+        log.warning(
+            "this job has no secret, so every user of this host can read and change its weights: use --secret-file or "
+            "DPSGD_SECRET"
+        )
     membership.lifecycle.watch_exit()
     processes.at_orderly_exit(membership.lifecycle.leave)
     processes.at_failed_exit(membership.lifecycle.fail)
@@ -223,6 +224,7 @@ def connect() -> ElasticLearners:
     if size > 1:
         processes.end_with_parent()  # a torchrun that is killed cannot end its workers
     own = describe(torch_distributed.everyone() if size > 1 else alone)
+    processes.at_orderly_exit(shutdown.watch_pulse(own))
     leader = Leader(Ranks(own), _join)
     nodes = tuple(rank // size for rank in range(leader.options.places * size))  # no two learners share memory
     hosts = tuple(alone.host if node == leader.place else "unknown" for node in nodes)

@@ -77,7 +77,7 @@ def main(description: str, tasks: Mapping[str, TaskFactory], recipe_folder: Path
     else:
         learners, recipe = _connect_fixed_group(args, checked_recipe)
         handling_signals = requests.listening()
-    learners = replace(learners, stall_timeout=recipe.stall_timeout)
+    learners = learners.with_timeout(recipe.stall_timeout)
 
     with handling_signals:
         with _preparing(learners.fixed_group):
@@ -141,6 +141,7 @@ def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) ->
     lacks_recipe = args.resume and args.output and not os.path.exists(args.output / CONFIG)
     with _reporting_errors():
         recipe = None if lacks_recipe else checked_recipe()
+    os.environ["DPSGD_COMPARES_SETTINGS"] = "1"  # the recipe, the code and the data
     learners = init()
     leader = cast(ElasticLearners, learners).leader
     if recipe is None:

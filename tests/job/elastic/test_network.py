@@ -349,7 +349,7 @@ def swap_weights(job, weights):
 
 @pytest.mark.parametrize(
     ("settings", "is_readable"),
-    [({}, False), ({"encrypt": False}, True), ({"secret": ""}, True)],
+    [({}, False), ({"encrypt": False}, True), ({"secret": "", "open": True}, True)],
     ids=["two hosts", "turned off", "no secret"],
 )
 def test_a_forwarder_between_two_hosts_sees_no_weights(settings, is_readable):
@@ -506,6 +506,12 @@ def test_a_short_secret_is_accepted_with_a_warning(monkeypatch, caplog, secret, 
         monkeypatch.setenv(f"DPSGD_{name}", value)
     assert options.Options.from_environment().secret == secret
     assert ("short enough to be guessed" in caplog.text) == is_short
+
+
+def test_a_job_that_other_hosts_can_join_needs_a_secret_unless_it_is_open():
+    with Networks(2, secret="", advertise="localhost") as job:
+        assert "has no secret" in error_line(MachineError, job.add)
+        job.add(open=True)
 
 
 def test_the_secret_is_read_without_its_newline_and_never_shown(tmp_path, job):
