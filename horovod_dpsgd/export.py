@@ -30,6 +30,7 @@ from torch import Tensor
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
 from horovod_dpsgd.terminal.command_line import OneLineParser, exit_on_user_error
+from horovod_dpsgd.terminal.progress import show
 from horovod_dpsgd.training.storage.export import (
     base_files,
     base_layout,
@@ -71,7 +72,7 @@ def _export_merged(saved: SavedModel, output: Path, dtype: str | None) -> None:
         raise UserError(f"{output}: --merge writes a folder, so give a name without a suffix")
     adapter = model_folder.adapter_config(saved.run)
     if not adapter:
-        print(f"{saved.run} has no adapter to merge, so its model is exported as it is")
+        show(f"{saved.run} has no adapter to merge, so its model is exported as it is")
         _export(saved, output, strips_prefix=False, dtype=dtype)
         return
     base = _find_base(saved, target)
@@ -110,7 +111,7 @@ def _export(saved: SavedModel, output: Path, strips_prefix: bool, dtype: str | N
         weights = {key.replace("_orig_mod.", ""): tensor for key, tensor in weights.items()}
         left_out = {key.replace("_orig_mod.", ""): value for key, value in left_out.items()}
     elif any("_orig_mod." in key for key in weights):
-        print("The keys are those of a compiled model. For a plain one, add --strip-compile-prefix")
+        show("The keys are those of a compiled model. For a plain one, add --strip-compile-prefix")
     _write(weights, left_out, target, saved.folder_of_code(), saved.origin, _find_base(saved, target), dtype)
 
 
@@ -140,7 +141,7 @@ def _write(
             weights.clear()
             weights = model_folder.in_file_layout(run, exported)
         elif left_out.keys() - weights.keys():
-            print("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
+            show("The checkpoint lacks the frozen base. Load that first, and then this file with strict=False")
         if dtype:
             _cast(weights, getattr(torch, dtype))
         save(weights, file)
@@ -150,9 +151,9 @@ def _write(
             base_layout.rewrite(run / model_folder.FOLDER, folder, base, dtype)
             code = tokenizer_files.rewrite(run / model_folder.FOLDER, folder, base.get("tokenizer"), code)
     output = target.path if single_file else target.path / file.name
-    print(f"{output}: {origin}, {sum(tensor.numel() for tensor in weights.values())} numbers")
+    show(f"{output}: {origin}, {sum(tensor.numel() for tensor in weights.values())} numbers")
     if code:
-        print(f"\n# To use the model in Python:\n{code}", end="")
+        show(f"\n# To use the model in Python:\n{code}", end="")
 
 
 def _cast(weights: dict[str, Tensor], dtype: torch.dtype) -> None:

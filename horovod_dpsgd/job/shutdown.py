@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from typing import NoReturn
 
+from horovod_dpsgd.errors import escaped
 from horovod_dpsgd.job.groups import Group
 from horovod_dpsgd.job.learners import STALL_TIMEOUT, Learners
 from horovod_dpsgd.job.pulse import Pulse
@@ -55,7 +56,7 @@ def abort(reason: str) -> NoReturn:
     In an elastic job, which installs no handlers here, it ends only this learner.
     """
     if os.getpid() not in _groups:
-        print(f"horovod_dpsgd: this learner ends: {reason}", file=sys.stderr)
+        print(f"horovod_dpsgd: this learner ends: {escaped(reason)}", file=sys.stderr)
         _flush_output()
         os._exit(1)
     _end_job(_announce(reason))
@@ -86,7 +87,7 @@ def _end_job_if_failed() -> None:
 
 def _announce(reason: str) -> str:
     line = f"rank {_groups[os.getpid()].rank} ends the job: {reason}"
-    print(f"horovod_dpsgd: {line}", file=sys.stderr)
+    print(f"horovod_dpsgd: {escaped(line)}", file=sys.stderr)
     return line
 
 

@@ -20,7 +20,7 @@ def _resnet50() -> nn.Module:
     return resnet50()
 
 
-def _llama(**sizes: int) -> nn.Module:
+def _llama(**sizes: Any) -> nn.Module:
     from transformers import LlamaConfig, LlamaModel
 
     return LlamaModel(LlamaConfig(**sizes))

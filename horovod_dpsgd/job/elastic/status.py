@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from horovod_dpsgd.errors import MachineError
+from horovod_dpsgd.errors import MachineError, escaped
 from horovod_dpsgd.job.elastic import options
 from horovod_dpsgd.job.elastic.handshake import HANDSHAKE_TIMEOUT, request
 from horovod_dpsgd.terminal.command_line import OneLineParser, complain, exit_on_user_error
@@ -88,7 +88,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except MachineError as error:
         complain(error, PROGRAM)
         return 1
-    print(json.dumps(report) if args.json else describe(report))
+    print(json.dumps(report) if args.json else escaped(describe(report)))
     return 0
 
 

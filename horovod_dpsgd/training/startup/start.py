@@ -13,7 +13,7 @@ from horovod_dpsgd.job.elastic.learners import ElasticLearners
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.job.signals import Requests
 from horovod_dpsgd.terminal.installed import explaining_broken_imports
-from horovod_dpsgd.terminal.progress import say
+from horovod_dpsgd.terminal.progress import say, show
 from horovod_dpsgd.training.config import job_recipe, topology_choice
 from horovod_dpsgd.training.config.from_recipe import members
 from horovod_dpsgd.training.config.recipe import Recipe
@@ -163,7 +163,7 @@ def _has_ended(folder: Path, recipe: Recipe, task: Task, newest: checkpoint.Mani
         if recipe.has_fixed_length:
             advice = "its schedule cannot be extended, but --init-from starts a new one"
         place = f" on {disks.learners.hosts[source]}" if source else ""
-        print(f"{folder}{place}: the run has already ended, after {steps} steps ({advice})")
+        show(f"{folder}{place}: the run has already ended, after {steps} steps ({advice})")
     return steps is not None
 
 

@@ -1,7 +1,6 @@
 """Read what `checkpointing()` or a framework has saved: in a user's script, or in an elastic run of a recipe."""
 
 import re
-import sys
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -13,6 +12,7 @@ from horovod_dpsgd.script.checkpoints import local_files
 from horovod_dpsgd.script.state.state_sync import LearnerName
 from horovod_dpsgd.system.checkpoint_choice import Held, choose
 from horovod_dpsgd.system.checkpoint_files import damage, peek
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.storage import frozen_base
 
 PATTERNS = ("checkpoint-*.pt", "learner[-_]*.pt", "checkpoint-*/learner[-_]*.pt")
@@ -129,7 +129,7 @@ def _is_of_one_rank(path: Path) -> bool:
 def _is_damaged(path: Path, with_tensors: bool) -> bool:
     problem = damage(path, with_tensors)
     if problem:
-        print(f"{path} is skipped, because it is damaged ({problem})", file=sys.stderr)
+        say(f"{path} is skipped, because it is damaged ({problem})")
     return bool(problem)
 
 

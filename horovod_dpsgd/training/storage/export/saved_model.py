@@ -50,7 +50,7 @@ class SavedModel:
             return self.script_run
         for folder in checkpoint.folders(self.run / "checkpoints"):
             with suppress(ValueError):  # `load` reports a damaged checkpoint
-                return Manifest.read(folder).lineage.run or _name_of_folder(self.run)
+                return Manifest.read(folder).lineage.name or _name_of_folder(self.run)
         for path in self.run.glob("checkpoints/*.pt"):
             if script_checkpoint.BATCHES.fullmatch(path.name) and not damage(path, with_tensors=False):
                 return script_checkpoint.run_of(path) or _name_of_folder(self.run)
@@ -144,8 +144,8 @@ def _together(parts: list[Manifest]) -> list[Manifest]:
 def _held(disk: int, manifest: Manifest) -> Held:
     has_mean = (manifest.folder / checkpoint.MEAN).exists()
     ranks = frozenset(range(manifest.learners) if has_mean else manifest.ranks_here())
-    run, branch = manifest.lineage
-    named_run = run if branch else ""  # without a branch, each checkpoint has a name of its own
+    branch = manifest.lineage.branch
+    named_run = manifest.lineage.name if branch else ""  # without a branch, each checkpoint has a name of its own
     return Held(disk, manifest.folder, manifest.step, named_run, ranks=ranks, size=manifest.learners, save=branch)
 
 
