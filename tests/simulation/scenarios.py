@@ -129,12 +129,12 @@ def a_save_in_the_background_is_repeated_if_the_first_learner_dies_in_it(job):
     assert 12 < job.history.checkpoints[0].step < 20
 
 
-@scenario(fault("reset", "last mean"), quorum=2)
+@scenario(fault("reset", "last mean"), quorum=2, has_shared_disk=False)
 def the_majority_writes_if_the_first_learner_has_averaged_alone(job):
     assert [script.membership.place for script in final_writers(job)] == [1]
 
 
-@scenario(fault("reset", "last mean"), evaluation_seconds=3)
+@scenario(fault("reset", "last mean"), evaluation_seconds=3, has_shared_disk=False)
 def without_a_quorum_too_a_learner_that_has_reconnected_yields_to_the_majority(job):
     assert [script.membership.place for script in final_writers(job)] == [1]
 
