@@ -6,8 +6,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from torch import Tensor, nn
-from transformers import PreTrainedModel, TrainingArguments
+from transformers import PreTrainedModel, Trainer, TrainingArguments
 
+from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.integrations.listing import RUN_FILE, TRAINER_NAME, held_by_trainer, held_in
 from horovod_dpsgd.job.disks import Disks, warn_if_lost_at_requeue
 from horovod_dpsgd.job.learners import Learners
@@ -16,10 +17,12 @@ from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.pytorch.state import non_persistent_buffers
 from horovod_dpsgd.script.state.frozen_weights import is_plain
 from horovod_dpsgd.script.state.state_sync import learnt
+from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.checkpoint_choice import Held
 from horovod_dpsgd.system.files import write_whole
 
 LOADING_BEST = "loading the best model"
+KEEPING_OTHERS = "looking for checkpoints of other runs"
 
 
 def held_for(resume_from_checkpoint: str | Path | bool | None, arguments: TrainingArguments) -> list[Held]:
@@ -27,11 +30,39 @@ def held_for(resume_from_checkpoint: str | Path | bool | None, arguments: Traini
     if not resume_from_checkpoint:
         return []
     if resume_from_checkpoint is True:
-        paths = sorted(Path(arguments.output_dir or "").glob("*"))
-        folders = [path for path in paths if TRAINER_NAME.fullmatch(path.name)]
-    else:
-        folders = [Path(resume_from_checkpoint)]
-    return [held_by_trainer(folder) for folder in folders if folder.is_dir()]
+        return _held_under(Path(arguments.output_dir or ""))
+    folder = Path(resume_from_checkpoint)
+    return [held_by_trainer(folder)] if folder.is_dir() else []
+
+
+def _held_under(output: Path) -> list[Held]:
+    paths = sorted(output.glob("*"))
+    return [held_by_trainer(path) for path in paths if TRAINER_NAME.fullmatch(path.name) and path.is_dir()]
+
+
+def set_aside_other_runs(output: Path, run: str, trainer: Trainer, ranks: Learners) -> None:
+    """Move the checkpoints of runs that rank 0's disk lacks, which Trainer would overwrite or delete. Collective.
+
+    A run that rank 0's disk has is left to Trainer, like any that the user trains over. Raises MachineError.
+    """
+    arguments = trainer.args
+    is_written = arguments.should_save or not arguments.save_only_model
+    is_keeper = ranks.rank > 0 and arguments.local_process_index == 0 and is_written
+    others = [each for each in _held_under(output) if each.run != run] if is_keeper else []
+    if not any(ranks.gather(bool(others), KEEPING_OTHERS)):
+        return
+    of_first = ranks.by_first(lambda: {each.run for each in _held_under(output)})
+    best = Path(trainer.state.best_model_checkpoint or "").name  # it has no run if an earlier release has saved it
+    paths = [each.path for each in others if each.run not in of_first and (each.run or each.path.name != best)]
+
+    def move() -> None:
+        try:
+            if paths:
+                retention.set_aside(paths, "they are of another run than the one that saves there now")
+        except OSError as error:
+            raise MachineError(f"cannot move another run's checkpoints in {output}: {error.strerror}") from None
+
+    ranks.all_or_none(move, KEEPING_OTHERS)
 
 
 def write_run(folder: Path, run: str) -> None:

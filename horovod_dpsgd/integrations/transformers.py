@@ -170,6 +170,7 @@ class _Decentralized(Trainer):
     dpsgd_options: ClassVar[Mapping[str, Any]]
     _is_local_save_due = False  # by a signal, in an elastic job
     _weighs_tokens = False
+    _has_saved = False  # in this call of `train`
 
     def create_accelerator_and_postprocess(self) -> None:
         """Called when a trainer is created. Raises ValueError if its arguments were created too early."""
@@ -218,6 +219,7 @@ class _Decentralized(Trainer):
 
     def train(self, *args: Any, **kwargs: Any) -> Any:
         """Train, then end DPSGD: the model holds the mean of the learners, or the best checkpoint."""
+        self._has_saved = False
         self._token_weights = TokenWeights()
         self.callback_handler.callbacks.insert(0, _MeanAtTheEnd(self.accelerator.mean))
         try:
@@ -271,14 +273,18 @@ class _Decentralized(Trainer):
         ranks = _fixed_group()
         if ranks:
             self._output_folder.find_disks(self.args, ranks)  # a callback may save, whatever the `save_strategy`
+        output = Path(self._get_output_dir(trial))
+        run = own_run(self.accelerator.mean.optimizers)
+        if ranks and not self._has_saved:
+            trainer_disks.set_aside_other_runs(output, run, self, ranks)
+        self._has_saved = True
         is_local = self._is_local_save_due or self._saves_locally()
         pushes = self.args.push_to_hub
         self.args.push_to_hub = pushes and not is_local  # one learner's weights are not the model
         try:
             with self.accelerator.mean.saving(is_local), self._output_folder.saving(self.args):
                 if self.args.save_only_model and self.args.should_save and not processes.is_elastic():
-                    folder = Path(self._get_output_dir(trial), f"checkpoint-{self.state.global_step}")
-                    trainer_disks.write_run(folder, own_run(self.accelerator.mean.optimizers))
+                    trainer_disks.write_run(output / f"checkpoint-{self.state.global_step}", run)
                 super()._save_checkpoint(model, trial)
         finally:
             self.args.push_to_hub = pushes

@@ -92,10 +92,14 @@ def choose(held: Iterable[Held], hosts: Sequence[str], step: int | None = None) 
     if not held and step is None:
         return None
     rewinds = max((each.rewinds for each in held), key=len, default=())
-    current = [each for each in held if not _is_abandoned(each, rewinds)]
-    _check_one_run(held, current, hosts)
+    runs = mixed_runs(held, hosts, rewinds)
+    if runs:
+        raise MixedRuns(
+            f"the checkpoints in {held[0].path.parent} are of different runs ({runs}). Move away those that you do "
+            "not want, or start over in another folder"
+        )
 
-    candidates = [each for each in current if each.is_intact]
+    candidates = [each for each in held if each.is_intact and not _is_abandoned(each, rewinds)]
     if step is not None and rewinds[-1:] != (step,):
         candidates = _of_step(candidates, step)
         rewinds = (*rewinds, step)
@@ -140,12 +144,8 @@ def describe(held: Iterable[Held], hosts: Sequence[str], disks: Iterable[int] = 
     return ", ".join(phrases)
 
 
-def _is_abandoned(checkpoint: Held, rewinds: tuple[int, ...]) -> bool:
-    """Return whether the run has gone back to an earlier step since it saved this checkpoint."""
-    return any(checkpoint.step > step for step in rewinds[len(checkpoint.rewinds) :])
-
-
-def _check_one_run(held: list[Held], current: list[Held], hosts: Sequence[str]) -> None:
+def mixed_runs(held: Sequence[Held], hosts: Sequence[str], rewinds: tuple[int, ...] = ()) -> str:
+    """Describe which disks have which run, or return "" if all checkpoints are of one."""
     by_run: dict[str, list[Held]] = {}
     for each in held:
         if each.run:
@@ -153,15 +153,16 @@ def _check_one_run(held: list[Held], current: list[Held], hosts: Sequence[str]) 
     if len(by_run) == 1:
         # A run gets its name when it resumes from the newest checkpoint without one. So it has saved no newer one
         newest = max(each.recency for each in held if each.run)
+        current = [each for each in held if not _is_abandoned(each, rewinds)]
         nameless = [each for each in current if each.is_intact and not each.run and each.recency > newest]
         if nameless:
             by_run[""] = nameless
-    if len(by_run) > 1:
-        runs = "; ".join(describe(of_run, hosts) for of_run in by_run.values())
-        raise MixedRuns(
-            f"the checkpoints in {held[0].path.parent} are of different runs ({runs}). Move away those that you do "
-            "not want, or start over in another folder"
-        )
+    return "; ".join(describe(of_run, hosts) for of_run in by_run.values()) if len(by_run) > 1 else ""
+
+
+def _is_abandoned(checkpoint: Held, rewinds: tuple[int, ...]) -> bool:
+    """Return whether the run has gone back to an earlier step since it saved this checkpoint."""
+    return any(checkpoint.step > step for step in rewinds[len(checkpoint.rewinds) :])
 
 
 def _of_step(intact: list[Held], step: int) -> list[Held]:

@@ -38,6 +38,7 @@ class Trainer:
         resume_from: The checkpoint to resume from. An elastic job finds its own.
         requests: What signals ask for, such as a checkpoint. An elastic job handles signals by itself.
         disks: Which ranks see the same `folder`. By default all do.
+        resume_step: The step to which an elastic job goes back.
     """
 
     def __init__(
@@ -49,12 +50,13 @@ class Trainer:
         resume_from: checkpoint.Manifest | None = None,
         requests: Requests | None = None,
         disks: Disks | None = None,
+        resume_step: int | None = None,
     ) -> None:
         self.recipe = recipe
         self.task = task
         self.model = initial_model.make(recipe, task, learners, folder)
         self.state = RunState(recipe, task, learners, folder, self.model, disks)
-        self.coordinator = coordinators.create(self.state, resume_from, requests)
+        self.coordinator = coordinators.create(self.state, resume_from, requests, resume_step)
         self._train_step = TrainingStep(self.state, self.coordinator)
         self._has_advised = False
 

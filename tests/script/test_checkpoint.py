@@ -46,21 +46,22 @@ def test_no_start_loses_a_step_that_a_disk_holds(mpirun, tmp_path, soak):
 
 
 def test_an_elastic_job_goes_back_keeps_its_best_model_and_refuses_another_run(loaded_python, tmp_path):
-    def train(steps, resume_step, *names):
+    def train(steps, resume_step, *names, status=0):
         launcher = ["-m", "horovod_dpsgd.elastic", f"--learners={len(names)}"] if len(names) > 1 else []
         arguments = [find_program("disks_of_runs.py"), steps, resume_step, *(tmp_path / name for name in names)]
-        return run([loaded_python, *launcher, *map(str, arguments)], HUNG, 0).stderr
+        return run([loaded_python, *launcher, *map(str, arguments)], HUNG, status).stderr
 
     def steps_in(name):
         return [torch.load(path)["step"] for path in sorted(tmp_path.glob(f"{name}/checkpoint-*"))]
 
-    train(30, 0, "old")
+    train(70, 0, "old")
     train(60, 0, "first")
     train(50, 40, "first", "added")
     assert (steps_in("first"), steps_in("first/abandoned-1")) == ([10, 20, 30, 40, 50], [50, 60])
     assert torch.load(tmp_path / "added/best.pt")["model"]["0"] == 30
-    assert "whose run you do not want" in train(60, 0, "first", "old")
-    assert steps_in("old") == [10, 20, 30]
+    said = train(80, 0, "first", "old", status=2)
+    assert "are of different runs" in said and "a new learner starts" not in said
+    assert (steps_in("first")[-1], steps_in("old")[-1]) == (50, 70)
 
 
 @pytest.mark.parametrize(("event", "line"), [("nan", "the model is not finite"), ("full", "No space left")])

@@ -36,3 +36,12 @@ def test_a_learner_stops_if_another_run_replaces_the_one_that_it_has_loaded():
     run.progress.run = 2
     with pytest.raises(MixedRuns):
         guard.check()
+
+
+def test_a_job_that_has_a_checkpoint_requires_its_run_of_late_learners():
+    run, guard = learner_in(7, 99)
+    guard.check()
+    run.require_equal.assert_not_called()
+    guard.note_save()
+    guard.check()
+    assert 7 in run.require_equal.call_args.args[0].values()

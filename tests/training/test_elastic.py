@@ -99,14 +99,17 @@ def test_a_changed_base_of_lora_is_refused(elastic, tmp_path):
     assert "another base model" in done.stderr
 
 
-def test_every_disk_gets_the_whole_run_and_an_empty_one_resumes_from_the_other(loaded_python, tmp_path):
-    def train(disks, *options):
-        words = [loaded_python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
-        words += [f"--meet={free_address()}", TRAIN, "--resume=auto", *options]
-        hosts = [subprocess.Popen([*words, "--output", tmp_path / disk], env=environment()) for disk in disks]
-        assert [host.wait(HUNG) for host in hosts] == [0, 0]
-        return [runs.load(tmp_path / disk) for disk in disks]
+def train_on(python, top, disks, *options):
+    """Train with one host on each of two disks, and return their runs."""
+    words = [python, "-m", "horovod_dpsgd.elastic", "--learners=1", "--places=2", "--min-learners=2"]
+    words += [f"--meet={free_address()}", TRAIN, "--resume=auto", *options]
+    hosts = [subprocess.Popen([*words, "--output", top / disk], env=environment()) for disk in disks]
+    assert [host.wait(HUNG) for host in hosts] == [0, 0]
+    return [runs.load(top / disk) for disk in disks]
 
+
+def test_every_disk_gets_the_whole_run_and_an_empty_one_resumes_from_the_other(loaded_python, tmp_path):
+    train = partial(train_on, loaded_python, tmp_path)
     before = train("ab", *SHORT, "--algo=adpsgd")
     assert train("ab") == before  # a run that has ended stays as it is
     old, new = train("bc", "--max-steps=30")
@@ -114,6 +117,17 @@ def test_every_disk_gets_the_whole_run_and_an_empty_one_resumes_from_the_other(l
     assert list(old.curve("heldout_loss")[0]) == [10, 20, 30] and new.heldout_loss == old.heldout_loss
     assert new.curve("heldout_loss")[1][0] == before[0].curve("heldout_loss")[1][0]
     torch.testing.assert_close(exported(loaded_python, old.folder), exported(loaded_python, new.folder))
+
+
+def test_a_run_that_has_ended_goes_back_on_every_disk(loaded_python, tmp_path):
+    train_on(loaded_python, tmp_path, "ab", *SHORT, "--checkpoint-every=10")
+    first, second = train_on(loaded_python, tmp_path, "ab", "--resume-step=10")
+    for folder in first.folder, second.folder:
+        assert [torch.load(path)["step"] for path in folder.glob("checkpoints/abandoned-1/*.pt")] == [20]
+        assert len(list(folder.glob("result*.json"))) == 2, "each disk has the earlier result and the new one"
+        newest = torch.load(max(folder.glob("checkpoints/*.pt")))
+        assert (newest["step"], *newest["optimizer"]["decentralized"]["progress"]["rewinds"]) == (20, 10)
+    assert list(first.curve("heldout_loss")[0]) == [10, 20] and second.heldout_loss == first.heldout_loss
 
 
 @pytest.mark.slow

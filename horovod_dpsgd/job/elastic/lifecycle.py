@@ -223,7 +223,16 @@ class Lifecycle:
         problem = "have diverged" if self._network.status.has_diverged else "are outdated"
         self._abort(f"its weights {problem} and nobody can give it good ones, so it resumes from a checkpoint", RESTART)
 
+    def refuse_job(self, reason: str) -> NoReturn:
+        """Exit for good, and with this learner all that wait for the job to begin."""
+        self._network.announce(refusal=reason)
+        self._let_others_hear()
+        self._abort(reason)
+
     def exit_if_job_failed(self) -> None:
+        own = self._network.status
+        if own.refusal and own.stage <= Stage.READY:
+            self.refuse_job(own.refusal)
         if self._has_job_failed():
             self._abort(RESULT_NOT_WRITTEN)
 

@@ -1,7 +1,8 @@
 """Make a learner part of an elastic job: it takes a place, and then the state of a learner that trains.
 
-If nobody trains, the learner with the newest checkpoint begins the job, and if one comes later with a checkpoint that
-is ahead of the job, all resume from that. Otherwise the job's step is the median of its learners' steps.
+If nobody trains, the learner with the newest checkpoint begins the job, unless the checkpoints are of different
+experiments. If one comes later with a checkpoint that is ahead of the job, all resume from that. Otherwise the job's
+step is the median of its learners' steps.
 After a network partition, learners behind that step fetch a state like new ones, and those ahead of it wait. So no
 learner's step decreases, and one that continued alone does not make the others skip steps.
 
@@ -13,6 +14,7 @@ import itertools
 import logging
 import time
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from horovod_dpsgd.errors import MachineError, ModelError
@@ -28,6 +30,7 @@ from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.job.elastic.swap import MEAN, WEIGHTS, advance
 from horovod_dpsgd.job.elastic.timeouts import DISCOVERY_SECONDS, REUNION
 from horovod_dpsgd.job.learners import STALL_TIMEOUT
+from horovod_dpsgd.system.checkpoint_choice import Held, mixed_runs
 from horovod_dpsgd.terminal.command_line import BAD_INPUT
 
 log = logging.getLogger(__name__)
@@ -239,14 +242,14 @@ class Membership:
             network.announce(offer=None, means=[*means, mean])
         return mean
 
-    def wait_for_job(self, step: int) -> bool:
+    def wait_for_job(self, step: int, run: int = 0) -> bool:
         """Return True when a state can be fetched, or False if this learner is to begin.
 
         Args:
-            step: The step of this learner's checkpoint.
+            step, run: Those of this learner's checkpoint. See `Status.loaded_run`.
         """
         self._note_joined()
-        self.network.announce(stage=Stage.READY, step=step, run_id=0)
+        self.network.announce(stage=Stage.READY, step=step, run_id=0, loaded_run=run)
         earlier_size = self.lifecycle.earlier_size()
         since = time.monotonic()
 
@@ -258,10 +261,28 @@ class Membership:
         with self.network.changed:
             self._wait_while(why_wait)
             is_running = bool(self.network.training())
+            if not is_running:
+                self._require_one_run()
             self.network.note(run_id=self.network.best_run_id() if is_running else time.time_ns())
         if not is_running and self.lifecycle.is_replacement():
             log.warning("learner %d finds no running job, and begins it again at step %d", self.place, step)
         return is_running
+
+    def _require_one_run(self) -> None:
+        """Refuse all learners if their checkpoints are of different runs. The longer one need not be the user's."""
+        hosts = [""] * self.options.places
+        held = []
+        for status in self._placed():
+            place = status.place or 0
+            hosts[place] = status.host
+            if status.step:
+                held.append(Held(place, Path(), status.step, str(status.loaded_run or ""), age=(status.trained,)))
+        runs = mixed_runs(sorted(held, key=lambda each: each.disk), hosts)
+        if runs:
+            self.lifecycle.refuse_job(
+                f"the learners' checkpoints are of different runs ({runs}): move the folder away on the hosts whose "
+                "run you do not want"
+            )
 
     def _placed(self) -> list[Status]:
         return [status for status in (self.network.status, *self._others()) if status.place is not None]

@@ -480,6 +480,8 @@ class Network(Discovery):
             outcome=own.outcome or other.outcome,
             writer_error=max(own.writer_error, other.writer_error, key=list),
         )
+        if other.refusal and max(own.stage, other.stage) <= Stage.READY:  # it never ends a job that has begun
+            self.set_status(refusal=other.refusal)
 
     def _allocate(self, size: int) -> Tensor:
         with self.changed:

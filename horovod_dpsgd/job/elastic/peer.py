@@ -80,6 +80,8 @@ class Status(NamedTuple):
         means: The results of the means before the job began.
         offer: Its numbers for the next of them.
         config: How its script is configured, for learners that cannot know; "" if it does not know, None until it says.
+        loaded_run: The run that its checkpoint is of (`Progress.run`); 0 if it has none, or one without a name.
+        refusal: Why the job does not begin. Every learner that waits for it passes that on, and exits.
     """
 
     born: int
@@ -116,6 +118,8 @@ class Status(NamedTuple):
     writer_error: Sequence[int] = ()
     config: str | None = None
     jumped: int = 0
+    loaded_run: int = 0
+    refusal: str = ""
 
     @property
     def trained_to(self) -> int:

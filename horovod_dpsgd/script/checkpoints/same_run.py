@@ -1,5 +1,6 @@
 """Keep the checkpoints of different runs apart in an elastic job, where no learner sees the others' disks.
 
+`Membership` compares the runs of the learners that a job begins with. This is for those that come or load later.
 A job that has no checkpoint yet may take any learner's. After that, a learner with one of another run is refused.
 """
 

@@ -97,7 +97,8 @@ class Joining:
         call = self._leader.call
         learner.start_from_own()
         step = self._algorithm.step
-        while call(lambda membership: membership.wait_for_job(step)):
+        run = learner.progress.run
+        while call(lambda membership: membership.wait_for_job(step, run)):
             download = Download(learner.state_part(WHOLE, False))
             reply = self._ask(WHOLE, download, limit=SMALL)
             if not reply:

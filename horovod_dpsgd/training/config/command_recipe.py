@@ -43,10 +43,6 @@ def read_recipe(
         raise RecipeError("--resume-average needs --resume")
     if args.resume_step is not None and not args.resume:
         raise RecipeError("--resume-step needs --resume")
-    if args.resume_step is not None and is_elastic():
-        raise RecipeError(
-            "--resume-step needs a fixed group. In an elastic job, move the later checkpoints away on every host"
-        )
     if args.resume and args.output is None:
         raise RecipeError("--resume needs --output, the folder of the run to resume")
     nothing_there = args.resume == "auto" and (of_job is None or not os.path.exists(args.output / CONFIG))

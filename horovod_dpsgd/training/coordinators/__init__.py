@@ -12,15 +12,18 @@ from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
 __all__ = ["Coordinator", "Interrupted", "create"]
 
 
-def create(state: RunState, resume_from: Manifest | None, requests: Requests | None) -> Coordinator:
+def create(
+    state: RunState, resume_from: Manifest | None, requests: Requests | None, resume_step: int | None
+) -> Coordinator:
     """Return the coordinator for a run. Collective. An elastic job finds its checkpoint and handles signals by itself.
 
     Args:
         resume_from: The checkpoint of a fixed group. If it has another number of learners, all start from their mean.
         requests: What signals ask of a fixed group.
+        resume_step: The step to which an elastic job goes back.
     """
     if isinstance(state.learners, ElasticLearners):
-        return ElasticCoordinator(state, state.learners)
+        return ElasticCoordinator(state, state.learners, resume_step)
     if state.recipe.shard_model:
         from horovod_dpsgd.training.coordinators.sharded import ShardedCoordinator  # loads much of PyTorch
 

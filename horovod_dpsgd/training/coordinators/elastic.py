@@ -30,7 +30,7 @@ from horovod_dpsgd.training.same_heldout import Sketches
 from horovod_dpsgd.training.startup import consistency, same_base, same_data
 from horovod_dpsgd.training.storage import frozen_base, run_folder, upgrade
 from horovod_dpsgd.training.storage.export import model_folder
-from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog
+from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog, rename_result
 from horovod_dpsgd.training.task import Batch, Part
 
 
@@ -59,8 +59,9 @@ class ElasticCoordinator(Coordinator):
 
     optimizer: DecentralizedOptimizer
 
-    def __init__(self, state: RunState, learners: ElasticLearners) -> None:
+    def __init__(self, state: RunState, learners: ElasticLearners, resume_step: int | None) -> None:
         super().__init__(state)
+        self._resume_step = resume_step
         recipe = self.recipe
         task = self.task
         model = state.model
@@ -106,7 +107,12 @@ class ElasticCoordinator(Coordinator):
         for number in (*ENDING, signal.SIGUSR2):  # `checkpointing()` calls the handler when it has saved
             signal.signal(number, _interrupt)
         checkpointing = self.optimizer.checkpointing(
-            state.folder / "checkpoints", self._save_every, bool(self._base), recipe.keep, recipe.checkpoint_minutes
+            state.folder / "checkpoints",
+            self._save_every,
+            bool(self._base),
+            recipe.keep,
+            recipe.checkpoint_minutes,
+            self._resume_step,
         )
         with suppress(_NoFinalCheckpoint), checkpointing:
             state.step = self._logged = self.optimizer.steps_taken
@@ -118,6 +124,9 @@ class ElasticCoordinator(Coordinator):
             if not state.is_at_end:
                 # The final evaluation of a shorter run came after its checkpoint
                 self._metrics = run_folder.final_metrics(state.folder, state.step) or self._metrics
+                if self._resume_step is not None:  # or a disk would keep it if the run ends at the same step again
+                    with run_folder.writing(state.folder):
+                        rename_result(state.folder, state.step)
                 self._follow_first()
             seed_everything(seed_for("learner", recipe.seed, self.learners.rank, *filter(None, [state.step])))
             yield

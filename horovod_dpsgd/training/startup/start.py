@@ -62,7 +62,7 @@ def prepare(
         other_disks.describe_run(folder, disks)
     manifest = found.manifest if found else None
     goes_back = found is not None and found.goes_back
-    if args.resume_step is not None and not goes_back and ranks.rank == 0:
+    if args.resume_step is not None and not (goes_back or leader) and ranks.rank == 0:
         say(f"the run has gone back to step {args.resume_step} before, so it resumes from its newest checkpoint")
     if not leader:
         keeps_learners = manifest is not None and manifest.fits(members(recipe, learners.node_of))
@@ -87,7 +87,7 @@ def prepare(
     with going_back.setting_aside(folder, found, disks):
         if not leader:
             _begin_on_disks(folder, recipe, disks)
-        trainer = Trainer(recipe, task, learners, folder, manifest, requests, disks)
+        trainer = Trainer(recipe, task, learners, folder, manifest, requests, disks, args.resume_step)
     if recipe.amp:
         kernels.check_recurrent_layers(trainer.model, warn_once)
     disks.by_keepers(partial(base_files.store, folder, recipe))

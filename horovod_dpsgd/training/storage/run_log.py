@@ -73,9 +73,7 @@ class RunFiles(SilentRunLog):
         self.folder = folder
         write_whole(folder / CONFIG, recipe.text())
         (folder / INTERRUPTED).unlink(missing_ok=True)
-        if (folder / RESULT).exists():  # of a shorter run, which now continues
-            steps = _steps_of_result(folder / RESULT, done)
-            (folder / RESULT).rename(folder / f"result-step-{steps:08d}.json")
+        rename_result(folder, done)
         _keep_lines_until(folder / METRICS, done)
         self._lines = (folder / METRICS).open("a")
 
@@ -160,6 +158,13 @@ class RunLog(RunFiles):
         with _despite_full_disk():
             self._events.close()
         super().close()
+
+
+def rename_result(folder: Path, done: int) -> None:
+    """Keep under another name the result of a run that now trains on, from step `done`."""
+    if (folder / RESULT).exists():
+        steps = _steps_of_result(folder / RESULT, done)
+        (folder / RESULT).rename(folder / f"result-step-{steps:08d}.json")
 
 
 def _steps_of_result(path: Path, done: int) -> int:

@@ -160,6 +160,13 @@ def check_trainer():
             assert found.lacking == ("1 of its 2 ranks" if learners == 1 else "")
         with pytest.raises(MixedRuns, match="uncopied"):
             script_checkpoint.find([top / "copied/a/out", top / "uncopied/b/out"], None, None)
+        move_to("added", "ec")  # a new run, beside the old experiment
+        before = contents()
+        for _ in range(2):  # Trainer replaces a run that rank 0's disk has
+            train(4, False, save_total_limit=1)
+            move_to("added", "ec")
+            assert sorted(os.listdir("out")) == ["abandoned-1", "checkpoint-4"][1 - ranks.rank :]
+        assert all(Path("out/abandoned-1", path.relative_to("out")).read_bytes() == old for path, old in before.items())
         check_old_experiment(partial(train, save_only_model=True), "only models")
         move_to("only models", "ab")
         assert [train(steps, True, save_only_model=True)[0] for steps in (4, 6)] == [2, 4], "it stays one run"

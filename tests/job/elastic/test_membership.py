@@ -190,6 +190,47 @@ def test_a_replacement_does_not_begin_a_job_again_that_may_have_ended(
     assert (f"begins it again at step {step}" if begins else "it may have ended") in caplog.text
 
 
+@pytest.mark.parametrize(
+    ("checkpoints", "runs"),
+    [
+        ([(20, 1), (0, 0), (70, 2)], ("has step 20; ", "has step 70")),
+        ([(70, 1), (60, 1), (20, 2)], ("has step 60", "has step 20")),
+        ([(20, 1), (0, 0), (70, 0)], ("has step 20; ", "has step 70")),
+        ([(20, 0), (0, 0), (70, 1)], ()),
+        ([(20, 0), (0, 0), (70, 0)], ()),
+    ],
+)
+def test_no_job_begins_with_checkpoints_of_different_runs(checkpoints, runs, caplog):
+    """Each learner has a step and a run, which is 0 if an earlier release has stored none."""
+
+    def start(network, step, run):
+        member = Membership(network)
+        try:
+            if not member.wait_for_job(step, run):
+                member.begin_job(step)
+        except SystemExit as exit_:
+            network.close()
+            return exit_.code
+        member.begin_step(70)
+        return 0
+
+    with Networks(3) as networks:
+        learners = [in_thread(start, networks.add(place=place), *own) for place, own in enumerate(checkpoints)]
+        assert [learner.result(PATIENCE) for learner in learners] == [2 if runs else 0] * 3
+    lines = [line for line in caplog.messages if "are of different runs" in line]
+    assert len(lines) == (3 if runs else 0)
+    assert all(part in line for part in runs for line in lines)
+
+
+def test_learners_that_were_refused_elsewhere_do_not_end_a_job_that_trains():
+    with Networks(2) as networks:
+        (own,) = networks.add_training(1)
+        networks.add().announce(place=1, stage=Stage.READY, refusal="different runs")
+        until(lambda: any(peer.status.refusal for peer in own.peers.copy().values()))
+        Lifecycle(own).check()
+        assert not own.status.refusal, "new learners must not hear of it"
+
+
 def test_a_learner_that_began_alone_stops_when_it_hears_that_the_job_has_ended(tmp_path):
     with Networks(2, done=tmp_path / "done") as networks:
         lifecycle = Lifecycle(*networks.add_training(1))
