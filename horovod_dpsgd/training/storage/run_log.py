@@ -19,7 +19,7 @@ from typing import Any
 
 import numpy as np
 
-from horovod_dpsgd.system.files import json_numbers, write_json, write_whole
+from horovod_dpsgd.system.files import free_name, json_numbers, write_json, write_whole
 from horovod_dpsgd.terminal import progress
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup.task_checks import warn_once
@@ -163,14 +163,14 @@ class RunLog(RunFiles):
 def rename_result(folder: Path, done: int) -> None:
     """Keep under another name the result of a run that now trains on, from step `done`."""
     if (folder / RESULT).exists():
-        steps = _steps_of_result(folder / RESULT, done)
-        (folder / RESULT).rename(folder / f"result-step-{steps:08d}.json")
+        kept = folder / f"result-step-{_steps_of_result(folder / RESULT, done):08d}.json"
+        (folder / RESULT).rename(free_name(kept) if kept.exists() else kept)  # a run may go back, and end there again
 
 
 def _steps_of_result(path: Path, done: int) -> int:
-    """Return the step at which a result is to be filed. A host that has missed some training has an earlier one."""
+    """Return the step of a result. It is not `done` if this host has missed some training, or the run has gone back."""
     try:
-        return min(done, int(json.loads(path.read_text())["steps"]))
+        return int(json.loads(path.read_text())["steps"])
     except ValueError, TypeError, KeyError:
         return done
 
