@@ -124,7 +124,7 @@ def test_a_run_that_has_ended_goes_back_on_every_disk(loaded_python, tmp_path):
     first, second = train_on(loaded_python, tmp_path, "ab", "--resume-step=10")
     for folder in first.folder, second.folder:
         assert [torch.load(path)["step"] for path in folder.glob("checkpoints/abandoned-1/*.pt")] == [20]
-        assert len(list(folder.glob("result*.json"))) == 2, "each disk has the earlier result and the new one"
+        assert sorted(path.name for path in folder.glob("result*.json")) == ["result-step-00000020.json", "result.json"]
         newest = torch.load(max(folder.glob("checkpoints/*.pt")))
         assert (newest["step"], *newest["optimizer"]["decentralized"]["progress"]["rewinds"]) == (20, 10)
     assert list(first.curve("heldout_loss")[0]) == [10, 20] and second.heldout_loss == first.heldout_loss
