@@ -2,14 +2,19 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from benchmarks.measurements.step_quality.training import RunSettings
+
+if TYPE_CHECKING:
+    from _typeshed import DataclassInstance
 
 Loss = Callable[[RunSettings], float]
 
 
-def descend(start: RunSettings, grids: Mapping[str, Sequence[Any]], loss: Loss) -> RunSettings:
+def descend[Run: DataclassInstance](
+    start: Run, grids: Mapping[str, Sequence[Any]], loss: Callable[[Run], float]
+) -> Run:
     """Tune one setting after the other: try lower values for as long as the loss falls, and then higher ones."""
     best = start
     for key, grid in grids.items():
