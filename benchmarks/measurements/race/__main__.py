@@ -11,8 +11,9 @@ What the output folder already holds is not repeated.
 
 from pathlib import Path
 
-from benchmarks.measurements.race import models, plan, steps
+from benchmarks.measurements.race import models, plan, report, steps, times
 from benchmarks.measurements.race.diloco import diloco_class
+from benchmarks.measurements.race.results import Results
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 
 PROGRAM = "python -m benchmarks.measurements.race"
@@ -42,6 +43,9 @@ def main() -> None:
     if args.phase in ("all", "steps"):
         for model in args.models:
             steps.count_all(model, entries, args.output, args.prepared, args.device, args.jobs)
+    if args.phase in ("all", "times"):
+        times.time_all(args.models, args.methods, args.output, args.prepared, args.minutes)
+    print(report.write({model.title: Results(args.output, name) for name, model in models.MODELS.items()}, args.output))
 
 
 if __name__ == "__main__":

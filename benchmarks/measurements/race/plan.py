@@ -9,6 +9,7 @@ TUNING_SEED = 0
 DEFAULT_COMPRESSION = 32  # what the library chooses between hosts
 FRAGMENTS = 4  # of DiLoCo
 UNCOMPRESSED_STEPS = 2  # PowerSGD's first. PyTorch allows no fewer
+PACKAGES = ("torch", "timm", "transformers", "torchft")  # whose versions are recorded
 
 # A link is named by the steps that it takes to carry a model in float32. The value is its one-way latency in ms
 LINKS = {1: 0, 4: 0, 16: 0, 64: 25}
@@ -19,6 +20,7 @@ NAMES = {
     "diloco": "Streaming DiLoCo",
     "compressed": "DPSGD, a larger N",
 }
+OURS = ("dpsgd", "compressed")
 PEERS = ("horovod", "powersgd", "diloco")
 
 
@@ -36,10 +38,8 @@ class Entry:
     option: int = 0
 
     def __str__(self) -> str:
-        option = {"horovod": "", "powersgd": ", rank {}", "diloco": ", a fragment every {}"}.get(
-            self.method, ", N = {}"
-        )
-        return f"batch {self.batch}x{option.format(self.option)}"
+        option = {"powersgd": "rank", "diloco": "a fragment every"}.get(self.method, "N =")
+        return f"batch {self.batch}x, {option} {self.option}" if self.option else f"batch {self.batch}x"
 
     @property
     def first_steps(self) -> int:
@@ -51,7 +51,7 @@ class Entry:
         """After how many steps the method's work repeats."""
         if self.method == "diloco":
             return FRAGMENTS * self.option
-        return 1 if self.method in PEERS else 10  # DPSGD renews the directions of its damping that often
+        return 10 if self.method in OURS else 1  # DPSGD renews the directions of its damping that often
 
     def guessed_step(self, link: int) -> float:
         """Return roughly how many local steps a step takes. It decides what is timed first, and enters no result."""
@@ -65,6 +65,7 @@ class Entry:
         return max(self.batch, link / self.option)
 
 
+LOCAL = Entry("local")  # no communication. Its step is the unit of the links
 SSGD = Entry("horovod")
 ENTRIES = (
     SSGD,

@@ -22,11 +22,10 @@ from benchmarks.measurements.harness.store import ResultStore, Row
 from benchmarks.measurements.race import plan, training
 from benchmarks.measurements.race.methods import ON_ONE_HOST
 from benchmarks.measurements.race.models import MODELS
-from benchmarks.measurements.race.plan import HOSTS, Entry, Run
+from benchmarks.measurements.race.plan import HOSTS, PACKAGES, Entry, Run
 from benchmarks.measurements.step_quality.tuning import descend
 
 Loss = Callable[[Run], float]
-PACKAGES = ("torch", "timm", "transformers", "torchft")
 OUTER_GRIDS = {"outer_momentum": (0.2, 0.5, 0.8, 0.9), "outer_lr": (0.4, 0.7, 1.0, 1.4)}
 LENGTH_RATIO = 1.4  # of two neighbouring runs. The losses of closer ones would differ mostly by chance
 MAX_LENGTHS = 5
@@ -88,7 +87,7 @@ def _tune_and_count(model: str, entry: Entry, baseline: Future[Row] | None, loss
         baseline: The line of SSGD, or None for SSGD itself.
     """
     run = plan.first_guess(model, entry, MODELS[model].lr)
-    if baseline and entry.method not in plan.PEERS:
+    if baseline and entry.method in plan.OURS:
         run = replace(run, lr=baseline.result()["lr"])
     else:
         run = descend(run, {"lr": [run.lr * 2**power for power in range(-3, 4)], **OUTER_GRIDS}, loss)
