@@ -53,6 +53,11 @@ class Entry:
             return FRAGMENTS * self.option
         return 10 if self.method in OURS else 1  # DPSGD renews the directions of its damping that often
 
+    @property
+    def guessed_steps(self) -> int:
+        """Roughly its steps to the target. A larger batch saves steps, but not in proportion."""
+        return round(BASE_STEPS * (0.2 + 0.8 / self.batch))
+
     def guessed_step(self, link: int) -> float:
         """Return roughly how many local steps a step takes. It decides what is timed first, and enters no result."""
         if self.method == "horovod":  # the all-reduce overlaps with the backward pass
@@ -96,8 +101,12 @@ class Run:
         return Entry(self.method, self.batch, self.option)
 
 
+def takes_part(method: str, link: int) -> bool:
+    """Return whether a method runs on a link. A larger N does only where the default's message does not fit."""
+    return method != "compressed" or link > DEFAULT_COMPRESSION
+
+
 def first_guess(model: str, entry: Entry, lr: float) -> Run:
-    """Return the run with which tuning starts. A larger batch saves steps, but not in proportion."""
-    steps = round(BASE_STEPS * (0.2 + 0.8 / entry.batch))
-    run = Run(model, entry.method, entry.batch, entry.option, lr, steps)
+    """Return the run with which tuning starts."""
+    run = Run(model, entry.method, entry.batch, entry.option, lr, entry.guessed_steps)
     return replace(run, outer_lr=1.0, outer_momentum=0.5) if entry.method == "diloco" else run

@@ -14,6 +14,7 @@ from horovod_dpsgd.report.table import markdown, median_and_range
 
 MISSING = "not measured"
 FIGURE = "race.png"
+IN_ORDER = [entry for method in plan.NAMES for entry in plan.ENTRIES if entry.method == method]
 LINK_TITLES = [f"{link}, with {latency} ms" if latency else str(link) for link, latency in plan.LINKS.items()]
 
 Models = Mapping[str, Results]  # by title
@@ -27,7 +28,7 @@ def write(models: Models, output: Path) -> str:
         "parts": "\n\n".join(_parts(title, results) for title, results in models.items()),
         "whole runs": _whole_runs(models),
     }
-    if any(link for results in models.values() for link, _ in results.parts):
+    if any(results.fastest(link, "dpsgd") for results in models.values() for link in plan.LINKS):
         _draw(models, output / FIGURE)
         parts["times"] = f"![The seconds to SSGD's held-out loss, by method and link]({FIGURE})\n\n{parts['times']}"
 
@@ -58,10 +59,13 @@ def _cell(values: list[float] | None, digits: int) -> str:
 
 
 def _times(title: str, results: Results) -> str:
+    def seconds(method: str, link: int) -> str:
+        part = results.fastest(link, method)
+        return _cell(results.times(part) if part else None, 0) if plan.takes_part(method, link) else ""
+
     rows = []
     for method, name in plan.NAMES.items():
-        parts = [results.fastest(link, method) for link in plan.LINKS]
-        rows.append([f"{name}: seconds", *(_cell(results.times(part) if part else None, 0) for part in parts)])
+        rows.append([f"{name}: seconds", *(seconds(method, link) for link in plan.LINKS)])
     for name, peers in {"Horovod": ["horovod"], "the best peer": plan.PEERS}.items():
         rows.append([f"**Defaults over {name}**", *(_cell(ratios(results, link, *peers), 2) for link in plan.LINKS)])
     return markdown([f"{title}: steps to send the model", *LINK_TITLES], rows)
@@ -69,7 +73,7 @@ def _times(title: str, results: Results) -> str:
 
 def _steps(title: str, results: Results) -> str:
     rows = []
-    for entry in sorted(plan.ENTRIES, key=lambda entry: list(plan.NAMES).index(entry.method)):
+    for entry in IN_ORDER:
         line = results.counted.get(entry)
         rate = f"{line['lr']:g}" if line else ""
         if line and line["outer_lr"]:
@@ -87,8 +91,9 @@ def _parts(title: str, results: Results) -> str:
         return f"{title}: {MISSING}."
     rows = []
     for link in plan.LINKS:
-        for (on, entry), part in results.parts.items():
-            if on == link:
+        for entry in IN_ORDER:
+            part = results.parts.get((link, entry))
+            if part:
                 step = step_seconds(part)
                 extra = run_seconds(part, steps=0)
                 rows.append(
@@ -137,7 +142,7 @@ def _draw(models: Models, path: Path) -> None:
                 axes.fill_between(list(times), low, high, color=style["color"], alpha=0.15, linewidth=0)
         axes.set(title=title, xlabel="steps that the model takes to send", ylabel="seconds to SSGD's held-out loss")
         axes.set(xscale="log", ylim=(0, None))
-        axes.set_xticks(list(plan.LINKS), labels=LINK_TITLES)
+        axes.set_xticks(list(plan.LINKS), labels=[title.replace(", with ", "\n") for title in LINK_TITLES])
         axes.minorticks_off()
     figures.legend_above(figure, grid)
     figure.savefig(path, dpi=130)

@@ -37,6 +37,7 @@ class Results:
     """The lines of one model in an output folder. Of several for the same entry, the last counts."""
 
     def __init__(self, output: Path, model: str) -> None:
+        self.model = model
         self.counted = {run_of(line).entry: line for line in read(output / "steps.jsonl") if line["model"] == model}
         self.timed = [line for line in read(output / "times.jsonl") if line["model"] == model]
         self.parts = {(line["link"], run_of(line).entry): line for line in self.timed if line["loss"] is None}

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from benchmarks.measurements.harness.mpi import mpirun_on
 from benchmarks.measurements.race import plan
+from benchmarks.measurements.race.models import MODELS
 from benchmarks.measurements.race.plan import Entry, Run
 from benchmarks.measurements.race.results import Results, counts_of, run_of, step_seconds
 from benchmarks.measurements.two_hosts.netns import run_on_host1, why_not
@@ -65,8 +66,7 @@ def queue(models: Sequence[str], methods: Sequence[str], output: Path) -> Iterat
     """Yield the jobs for what is missing. Each must have run before the next is requested, which may depend on it."""
     for model in models:
         if not Results(output, model).local:
-            local = plan.first_guess(model, plan.LOCAL, lr=1e-4)
-            yield Job(model, None, [(local, LOCAL_STEPS)])
+            yield Job(model, None, [(_untuned(model, plan.LOCAL), LOCAL_STEPS)])
         for link in LINK_ORDER:
             yield Job(model, link, _parts(Results(output, model), link, methods, within=1))
 
@@ -78,17 +78,26 @@ def queue(models: Sequence[str], methods: Sequence[str], output: Path) -> Iterat
 
 def _parts(results: Results, link: int, methods: Sequence[str], within: float) -> list[tuple[Run, int]]:
     """Return the untimed entries whose guessed time is `within` a factor of their method's best."""
-    guesses = {entry: median(counts_of(line)) * entry.guessed_step(link) for entry, line in results.counted.items()}
+    guesses = {}
+    for entry in plan.ENTRIES:
+        line = results.counted.get(entry)
+        steps = median(counts_of(line)) if line else entry.guessed_steps
+        guesses[entry] = steps * entry.guessed_step(link)
+
     runs = []
     for method in methods:
-        if method == "compressed" and link <= plan.DEFAULT_COMPRESSION:  # the default's message fits the link
+        if not plan.takes_part(method, link):
             continue
         own = {entry: guess for entry, guess in guesses.items() if entry.method == method}
         for entry, guess in own.items():
             if guess <= within * min(own.values()) and (link, entry) not in results.parts:
-                run = replace(run_of(results.counted[entry]), steps=plan.BASE_STEPS)
-                runs.append((run, _timed_steps(entry, link)))
+                runs.append((_untuned(results.model, entry), _timed_steps(entry, link)))
     return runs
+
+
+def _untuned(model: str, entry: Entry) -> Run:
+    """Return the run of which a part is timed. Learning rates do not change the time of a step."""
+    return plan.first_guess(model, entry, MODELS[model].lr)
 
 
 def _timed_steps(entry: Entry, link: int) -> int:
