@@ -16,7 +16,7 @@ IMAGE_SIZE = 64
 IMAGES = {"train": 30_000, "test": 2_000}
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 PASSAGE_TOKENS = 32
-PASSAGES = {"train": 3_000, "test": 500}  # of each novel, at most
+PASSAGES = {"train": 3_000, "test": 250}  # of each novel, at most
 
 # "weights" in float16, the "config" of the network, and for "train" and "test" the samples and their labels
 Prepared = dict[str, Any]
@@ -115,7 +115,7 @@ class Model(NamedTuple):
 
 MODELS = {
     "resnet18": Model("ResNet-18", "cifar10-jpeg", _prepare_resnet, ResNet, batch=32, lr=2e-3),
-    "minilm": Model("MiniLM", "novels", _prepare_minilm, MiniLM, batch=16, lr=2e-4),
+    "minilm": Model("MiniLM", "novels", _prepare_minilm, MiniLM, batch=8, lr=2e-4),
 }
 
 

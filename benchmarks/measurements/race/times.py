@@ -70,7 +70,7 @@ def queue(models: Sequence[str], methods: Sequence[str], output: Path) -> Iterat
         for link in LINK_ORDER:
             yield Job(model, link, _parts(Results(output, model), link, methods, within=1))
 
-    yield Job(models[0], LINK_OF_WHOLE_RUNS, _whole_runs(Results(output, models[0]), methods))
+    yield Job(models[-1], LINK_OF_WHOLE_RUNS, _whole_runs(Results(output, models[-1]), methods))
     for link in LINK_ORDER:
         for model in models:
             yield Job(model, link, _parts(Results(output, model), link, methods, within=RUNNER_UP))
