@@ -13,7 +13,7 @@ a single file such as model.pt, these other files go to model-files/.
 Weights and floating buffers (BatchNorm's running statistics) are the means over the learners of the newest intact
 checkpoint, or of that of a step. Integer buffers are learner 0's.
 
-No file is replaced, unless an earlier export of the same run has written it.
+No file is replaced, unless an earlier export of the same run has written it. That of another run is moved aside.
 """
 
 import gc
@@ -96,7 +96,7 @@ def _find_base(saved: SavedModel, target: Target) -> dict[str, base_files.Part]:
     has_name_of_weights = output.name == "model.safetensors" or output.match("model*-of-*.safetensors")
     folder = output.parent if has_name_of_weights else output
     # A run from scratch reads only the configuration, so the weights beside that may be its own
-    if folder.resolve() in sources and base_layout.has_weights(folder) and not target.recorded():
+    if folder.resolve() in sources and base_layout.has_weights(folder) and not target.holds_own_export():
         raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
     return base
 

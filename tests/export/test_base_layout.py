@@ -139,7 +139,9 @@ def test_only_an_export_of_the_same_run_is_replaced(base, learners, tmp_path):
     for own in (run / "export", run / "export/model.pt", next(run.glob("checkpoints/*/learner-000.pt"))):
         assert "run" in refusal(exported, run, own)
     other = train(task.recipe, task, learners, tmp_path / "other")
-    assert "would replace" in refusal(exported, other, model)
+    weights = (model / "model.safetensors").read_bytes()
+    exported(other, model)
+    assert (tmp_path / "model-earlier-1/model.safetensors").read_bytes() == weights
     assert str(model) in (model / "usage.py").read_text()
 
 

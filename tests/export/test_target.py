@@ -39,7 +39,7 @@ def test_a_later_export_replaces_the_earlier_one_and_leaves_the_users_files(tmp_
 @pytest.mark.parametrize(
     ("users", "exported", "run"),
     [
-        ({}, {"weights": "2"}, "another run"),
+        ({"weights": "edited"}, {"weights": "2"}, "another run"),
         ({"weights": "edited"}, {"weights": "2"}, "a"),
         ({"code/net.py": "mine"}, {"weights": "2", "code/net.py": "2"}, "a"),
         ({"code": "a file"}, {"weights": "2", "code/net.py": "2"}, "a"),
@@ -66,3 +66,18 @@ def test_a_single_file_and_its_folder_are_protected(tmp_path, name):
     for text in "12":  # to write the same again loses nothing
         export(tmp_path / "model.pt", {"model.pt": text, "model-files/usage.py": text})
     assert texts(tmp_path, "[!.]*") == {"model.pt": "2", "model-files/usage.py": "2"}
+
+
+@pytest.mark.parametrize(("name", "folder"), [("model", "model/"), ("model.pt", "")])
+def test_the_export_of_another_run_is_moved_aside_whole(tmp_path, name, folder):
+    export(tmp_path / name, {"model.pt": "a", "model-files/usage.py": "a"})
+    write(tmp_path, {f"{folder}notes": "mine"})
+    for run in "bc":
+        export(tmp_path / name, {"model.pt": run}, run)
+    assert texts(tmp_path, "[!.]*") == {
+        f"{folder}model.pt": "c",
+        f"{folder}notes": "mine",
+        "model-earlier-1/model.pt": "a",
+        "model-earlier-1/model-files/usage.py": "a",
+        "model-earlier-2/model.pt": "b",
+    }

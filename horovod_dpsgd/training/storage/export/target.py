@@ -1,18 +1,22 @@
 """Put an export in its place, and replace nothing there but what an earlier export of the same run has written.
 
 An export is first made in a hidden folder, so a refusal or a failure leaves the target as it was. A hidden record holds
-the run's name and the SHA-256 of each file. So a file that the user has edited counts as theirs.
+the run's name and the SHA-256 of each file. So a file that the user has edited counts as theirs. The export of
+another run is moved to a folder beside the target, since it may be the last copy of that model.
 """
 
 import os
+import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.system.files import move_folder, sha256, write_json
+from horovod_dpsgd.system.files import free_name, move_folder, sha256, write_json
+from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.storage.export.model_folder import copy_file, files_beside, read_json
 from horovod_dpsgd.training.storage.export.tokenizer_files import OPTIONAL
 
@@ -52,12 +56,13 @@ class Target:
     def _record(self) -> Path:
         return self._root / (f".{self.path.name}{RECORD}" if self.is_single_file else RECORD)
 
-    def recorded(self) -> dict[Path, str]:
-        """Return the SHA-256 of each file that an earlier export of this run has written here."""
+    def _read_record(self) -> dict[str, Any]:
         record = read_json(self._record) if self._record.exists() else None
-        if not isinstance(record, dict) or record.get("run") != self.run:
-            return {}
-        return {Path(name): digest for name, digest in record["files"].items()}
+        return record if isinstance(record, dict) else {}
+
+    def holds_own_export(self) -> bool:
+        """Return whether the earlier export here, if there is one, is of this run."""
+        return self._read_record().get("run") == self.run
 
     @contextmanager
     def staged(self) -> Iterator[Path]:
@@ -83,7 +88,7 @@ class Target:
 
     def _unchanged_files(self) -> set[Path]:
         """Return the names of the files that are as an earlier export has left them."""
-        recorded = self.recorded()
+        recorded = {Path(name): digest for name, digest in self._read_record().get("files", {}).items()}
         inside = [name for name in recorded if not name.is_absolute() and ".." not in name.parts]
         return {name for name in inside if _has_digest(self._root / name, recorded[name])}
 
@@ -106,12 +111,26 @@ class Target:
         if in_the_way or unwanted:
             raise UserError(self._refusal(sorted(in_the_way + unwanted)))
 
-        for name in own - digests.keys():
-            (self._root / name).unlink()
+        if self.holds_own_export():
+            for name in own - digests.keys():
+                (self._root / name).unlink()
+        elif own:
+            self._set_aside(own)
         if self.is_single_file and (root / self.folder.name).exists():  # as a whole, so that a private one stays so
             move_folder(root / self.folder.name, self.folder)
         move_folder(root, self._root)
         write_json(self._record, {"run": self.run, "files": {str(name): digest for name, digest in digests.items()}})
+
+    def _set_aside(self, names: set[Path]) -> None:
+        """Move an export to a new folder, which is as private as its own."""
+        target = self.path.resolve()
+        place = free_name(target.with_suffix("") if self.is_single_file else target)
+        source = self.folder if self.folder.is_dir() else self._root
+        place.mkdir(source.stat().st_mode & 0o777 | 0o700)
+        for name in (*names, self._record.relative_to(self._root)):
+            (place / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.move(self._root / name, place / name)
+        say(f"{self.path} was the export of another run, which is now in {place}")
 
     def _would_lose(self, name: Path, digest: str | None) -> bool:
         """Return whether something else has this name. The `digest` of a folder is None."""
@@ -125,7 +144,7 @@ class Target:
         if len(names) > NAMED_FILES:
             listed += f" and {len(names) - NAMED_FILES} more files"
         return (
-            f"this would replace {listed}, which no export of this run has written, or which you have changed since: "
+            f"this would replace {listed}, which no export has written, or which you have changed since: "
             "choose another name, or move that away"
         )
 
