@@ -82,7 +82,7 @@ def say(line: str) -> None:
 
 def show(text: str, end: str = "\n") -> None:
     """Print a command's result to stdout at once. What the encoding lacks is escaped too, as stderr does by itself."""
-    encoding = sys.stdout.encoding or "utf-8"
+    encoding = getattr(sys.stdout, "encoding", None) or "utf-8"  # a caller may have redirected it, even to None
     printable = escaped(text).encode(encoding, "backslashreplace").decode(encoding)
     print(printable, end=end, flush=True)
 

@@ -2,6 +2,7 @@
 
 import logging
 import time
+from contextlib import redirect_stdout
 from unittest import mock
 
 import pytest
@@ -109,3 +110,9 @@ def test_control_characters_are_spelled_out_in_all_output(capsys):
     assert str(DataError(label)) == progress.EscapingFormatter().format(logging.makeLogRecord({"msg": label})) == shown
     with progress.bar(label) as bar:
         assert shown in str(bar)
+
+
+def test_a_result_can_be_silenced_as_print_can(capsys):
+    with redirect_stdout(None):
+        progress.show("unseen")
+    assert capsys.readouterr().out == ""
