@@ -73,8 +73,8 @@ def on_simulator(*arguments):
 
 @pytest.mark.parametrize(
     ("model", "gpus", "launches", "passes", "memory"),
-    [("resnet50", 8, 380, 15.5, 0.4), slow("gpt2", 8, 370, 13.5, 0.35), slow("gpt2", 1, 800, 40, 1),
-     slow("lora-32", 8, 270, 18, 0.5), slow("llama-1b", 8, 700, 13.5, 0.35)],
+    [("resnet50", 8, 380, 15.5, 0.4), slow("gpt2", 8, 370, 13.5, 0.35), slow("gpt2", 1, 820, 40, 1),
+     slow("lora-32", 8, 270, 18, 0.5), slow("llama-1b", 8, 570, 13.5, 0.35)],
 )  # fmt: skip
 def test_what_the_defaults_add_to_a_step(model, gpus, launches, passes, memory):
     row = json.loads(on_simulator("-m", "benchmarks.measurements.step_counts", model, "--gpus", str(gpus)))
@@ -90,11 +90,11 @@ import ctypes, torch, simulated_gpu
 earlier = torch.cuda.current_stream().record_event()
 ctypes.CDLL(None).simulated_long_kernel()
 later = torch.cuda.current_stream().record_event()
-waits = simulated_gpu.count("waits")
-assert earlier.query() and not later.query() and simulated_gpu.count("waits") == waits
+earlier.synchronize()
+assert earlier.query() and not later.query() and simulated_gpu.count("long_waits") == 0
 while not later.query():
     pass
-print(simulated_gpu.count("waits") - waits)
+print(simulated_gpu.count("long_waits"))
 """
 
 

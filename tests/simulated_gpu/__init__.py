@@ -80,5 +80,5 @@ def environment() -> dict[str, str]:
 
 
 def count(name: str) -> int:
-    """A counter of this process: launches, waits, bytes_to_host, communicators, nccl_kernels or peers."""
+    """A counter of this process: launches, waits, long_waits, bytes_to_host, communicators, nccl_kernels or peers."""
     return ctypes.c_long.in_dll(ctypes.CDLL(None), f"simulated_{name}").value

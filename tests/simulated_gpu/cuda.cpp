@@ -9,6 +9,7 @@
 #include <map>
 #include <mutex>
 #include <set>
+#include <utility>
 
 #include "streams.h"
 
@@ -79,6 +80,7 @@ extern "C" {
 
 std::atomic<long> simulated_launches;       // kernels, copies and memsets
 std::atomic<long> simulated_waits;          // calls in which the host waits for the GPU
+std::atomic<long> simulated_long_waits;     // for a long kernel, by such a call or by polling
 std::atomic<long> simulated_bytes_to_host;
 bool simulated_has_values;  // set by kernels.py
 
@@ -102,9 +104,9 @@ int simulated_awaited_kernel(cudaStream_t stream, cudaStream_t other) {
   return stream_clocks[stream][other];
 }
 
-static void count_wait() {
+static void count_wait(bool is_for_long_kernel = true) {
   ++simulated_waits;
-  is_gpu_behind = false;
+  if (is_for_long_kernel && std::exchange(is_gpu_behind, false)) ++simulated_long_waits;
 }
 
 // A host that keeps asking for an event waits for it, although no call blocks
@@ -303,7 +305,7 @@ cudaError_t cudaEventRecordWithFlags(cudaEvent_t event, cudaStream_t stream, uns
 }
 
 cudaError_t cudaEventSynchronize(cudaEvent_t event) {
-  count_wait();
+  count_wait(event->long_kernels == long_kernels);
   wait_for(recorded(event));
   follow(host_clock, event->clock);
   return cudaSuccess;

@@ -6,7 +6,7 @@ It prints a line of JSON for each model and size of host, with these costs of a 
 
     launches   of kernels and copies
     passes     the bytes that these read and write, in multiples of the trained weights
-    waits      of the host for its GPU, by a blocking call or by polling
+    waits      of the host for the step's backward pass, by a blocking call or by polling
     ms         of CPU time on the step's thread. `ddp_ms` is that of plain DDP, without the optimizer
 
 `memory` is what the library adds to a GPU's peak, in multiples of the trained weights.

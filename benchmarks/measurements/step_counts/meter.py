@@ -28,7 +28,7 @@ class Meter:
         self.costs: defaultdict[str, Counter[str]] = defaultdict(Counter)
         self._parts = ["outside"]
         self._launches = ctypes.c_long.in_dll(ctypes.CDLL(None), "simulated_launches")
-        self._waits = ctypes.c_long.in_dll(ctypes.CDLL(None), "simulated_waits")
+        self._waits = ctypes.c_long.in_dll(ctypes.CDLL(None), "simulated_long_waits")
         self._last = self._read()
 
     def _read(self) -> Counter[str]:

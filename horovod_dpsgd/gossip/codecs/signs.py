@@ -57,7 +57,7 @@ GAIN = 1.25  # of the correction with bounded updates, which makes up for its de
 MAX_AHEAD = 2  # updates that are predicted
 LARGEST_CODE = 126  # of `_Past`: int8 has room for the rounding of its unit
 LEAST_UNIT = 1e-12  # the squares of smaller numbers may vanish from a norm
-TEMPORARIES = 2.5  # times a batch's size in float32, on a GPU
+TEMPORARIES = 2.75  # times a batch's size in float32 on a GPU, with the numbers of all chunks
 STATE_KEYS = frozenset({"layout", "anchors", "have_anchors_moved", "past"})
 
 
