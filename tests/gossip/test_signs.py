@@ -241,6 +241,30 @@ def test_bfloat16_weights_agree_up_to_their_rounding():
     assert job.distance() < 0.03 and (job.table().mean(0) - mean).square().mean().sqrt() < 0.01
 
 
+def test_the_coarser_offsets_of_gpus_average_as_well_and_keep_frozen_and_pruned_weights():
+    distances = []
+    for dtype in (torch.float32, torch.bfloat16):
+        torch.manual_seed(0)
+        job = Job(2, 32, kind=SignCodec, **LARGE)
+        for codec in job.codecs:
+            codec._offset_dtype = dtype
+        job.start()
+        first = job.weights[0][0].clone()
+        kinds = torch.randint(10, first.shape)  # 0 is frozen, and 1 is pruned later
+        momenta = torch.zeros(2, *first.shape)
+        for step in range(30):
+            momenta.lerp_(torch.randn_like(momenta), 0.1)
+            for (p,), momentum in zip(job.weights, momenta, strict=True):
+                p.add_(momentum * (kinds > 0), alpha=1e-3)
+                p.masked_fill_((kinds == 1) & (step >= 20), 0)
+            job.exchange(1)
+        for (p,) in job.weights:
+            assert torch.equal(p[kinds == 0], first[kinds == 0]) and not p[kinds == 1].any()
+        assert job.codecs[0]._past.units.dtype == dtype, "the weights are predicted"
+        distances.append(job.distance())
+    assert distances[1] == pytest.approx(distances[0], rel=0.03)
+
+
 def test_another_memory_format_gives_the_same_weights():
     jobs = started(), started()
     jobs[1].weights[0][2].data = jobs[1].weights[0][2].contiguous(memory_format=torch.channels_last)
