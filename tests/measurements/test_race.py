@@ -13,7 +13,8 @@ from benchmarks.measurements.race.results import Results
 MODEL = "resnet18"
 OURS = Entry("dpsgd", option=32)
 POWERSGD = Entry("powersgd", option=2)
-DILOCO = Entry("diloco", option=2)
+DILOCO = Entry("diloco", option=4)
+RARER = Entry("diloco", option=10)
 
 
 def store(path, entry, **values):
@@ -53,15 +54,16 @@ def race(tmp_path):
     return tmp_path
 
 
-@pytest.mark.parametrize("guess", [70, 160, 500])
-def test_steps_are_interpolated_between_two_lengths(guess):
+@pytest.mark.parametrize(("guess", "slope"), [(70, 1), (180, 1), (500, 1), (150, 0.5)])
+def test_a_length_is_corrected_by_the_slope_or_between_two_runs(guess, slope):
     run = replace(plan.first_guess(MODEL, OURS, lr=0.001), steps=guess)
-    assert steps.count(run, 3 - math.log(200), lambda run: 3 - math.log(run.steps)) == pytest.approx(200)
-    assert steps.count(run, 1, lambda run: 2) is None
+    assert steps.count(run, 9 - math.log2(200), slope, lambda run: 9 - math.log2(run.steps)) == pytest.approx(200)
+    assert steps.count(run, 1, slope, lambda run: 2) is None
+    assert steps.count(run, 1, slope, lambda run: math.inf) is None
 
 
 def test_a_time_is_the_steps_times_whole_periods_plus_the_start_and_the_end(race):
-    store_times(race, DILOCO, 4, [2, *[1, 3] * 4])
+    store_times(race, DILOCO, 4, [2, *[1, 3] * 8])
     store_times(race, OURS, 4, [1.2] * 100, start=2, end=5, loss=0.51, steps=100, seed=1)
     (race / "README.md").write_text("Before\n<!-- times -->\nold\n<!-- end -->\nAfter\n")
     page = report.write({"Net": Results(race, MODEL)}, race)
@@ -84,7 +86,7 @@ def test_there_is_no_best_peer_until_all_are_timed(race):
 def test_the_queue_resumes_with_what_is_missing(race):
     jobs = list(times.queue([MODEL], ["dpsgd", "diloco"], race))
     first_on_link_4 = next(job for job in jobs if job.link == 4)
-    assert [(run.entry, taken) for run, taken in first_on_link_4.runs] == [(DILOCO, 25)]
+    assert [(run.entry, taken) for run, taken in first_on_link_4.runs] == [(plan.LOCAL, 10), (DILOCO, 17), (RARER, 41)]
     whole = [run for job in jobs for run, taken in job.runs if taken == run.steps]
     assert [(run.entry, run.seed, run.steps) for run in whole] == [(OURS, 1, 100)]
 

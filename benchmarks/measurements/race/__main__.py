@@ -30,7 +30,6 @@ def main() -> None:
     add("--models", nargs="+", choices=models.MODELS, default=list(models.MODELS), help="default: all")
     add("--methods", nargs="+", choices=plan.NAMES, default=list(plan.NAMES), help="default: all")
     add("--device", choices=["cpu", "cuda"], default="cpu", help="of the phase steps (default: %(default)s)")
-    add("--jobs", type=count, default=1, metavar="N", help="of the phase steps, with two ranks each (default: 1)")
     add("--minutes", type=count, default=120, metavar="N", help="after which the phase times stops (default: 120)")
     args = parser.parse_args()
 
@@ -42,7 +41,7 @@ def main() -> None:
             models.prepare(model, args.data_dir, args.prepared)
     if args.phase in ("all", "steps"):
         for model in args.models:
-            steps.count_all(model, entries, args.output, args.prepared, args.device, args.jobs)
+            steps.count_all(model, entries, args.output, args.prepared, args.device)
     if args.phase in ("all", "times"):
         times.time_all(args.models, args.methods, args.output, args.prepared, args.minutes)
     print(report.write({model.title: Results(args.output, name) for name, model in models.MODELS.items()}, args.output))

@@ -13,10 +13,10 @@ from horovod_dpsgd.system.files import atomic_file
 
 RESNET = "resnet18.a1_in1k"
 IMAGE_SIZE = 64
-IMAGES = {"train": 30_000, "test": 2_000}
+IMAGES = {"train": 30_000, "test": 1_000}
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 PASSAGE_TOKENS = 32
-PASSAGES = {"train": 3_000, "test": 250}  # of each novel, at most
+PASSAGES = {"train": 3_000, "test": 125}  # of each novel, at most
 
 # "weights" in float16, the "config" of the network, and for "train" and "test" the samples and their labels
 Prepared = dict[str, Any]

@@ -61,7 +61,7 @@ def _cell(values: list[float] | None, digits: int) -> str:
 def _times(title: str, results: Results) -> str:
     def seconds(method: str, link: int) -> str:
         part = results.fastest(link, method)
-        return _cell(results.times(part) if part else None, 0) if plan.takes_part(method, link) else ""
+        return _cell(results.times(part) if part else None, 0)
 
     rows = []
     for method, name in plan.NAMES.items():
@@ -91,14 +91,13 @@ def _parts(title: str, results: Results) -> str:
         return f"{title}: {MISSING}."
     rows = []
     for link in plan.LINKS:
-        for entry in IN_ORDER:
+        for entry in [plan.LOCAL, *IN_ORDER]:
             part = results.parts.get((link, entry))
             if part:
                 step = step_seconds(part)
                 extra = run_seconds(part, steps=0)
-                rows.append(
-                    [f"{link}: {part['rate']}", plan.NAMES[entry.method], str(entry), f"{step:.2f}", f"{extra:.1f}"]
-                )
+                name = plan.NAMES.get(entry.method, "Control: no communication")
+                rows.append([f"{link}: {part['rate']}", name, str(entry), f"{step:.2f}", f"{extra:.1f}"])
     table = markdown([f"{title}: link", "Method", "Setting", "Seconds per step", "Further seconds per run"], rows)
     local = f"A local step takes {step_seconds(results.local):.2f} s"
     return (

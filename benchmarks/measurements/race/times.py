@@ -21,8 +21,8 @@ from horovod_dpsgd.system import launching
 
 LINK_ORDER = (16, 4, 64, 1)  # the most telling first, in case the time runs out
 LINK_OF_WHOLE_RUNS = 4
-LOCAL_STEPS = 16
-RUNNER_UP = 1.3  # an entry is timed too, if its guessed time is within this factor of its method's best
+LOCAL_STEPS = 10
+RUNNER_UP = 1.25  # an entry is timed too, if its guessed time is within this factor of its method's best
 VARIABLES = {
     "OMP_NUM_THREADS": "1",
     "GLOO_SOCKET_IFNAME": "eth0",
@@ -68,16 +68,12 @@ def queue(models: Sequence[str], methods: Sequence[str], output: Path) -> Iterat
         if not Results(output, model).local:
             yield Job(model, None, [(_untuned(model, plan.LOCAL), LOCAL_STEPS)])
         for link in LINK_ORDER:
-            yield Job(model, link, _parts(Results(output, model), link, methods, within=1))
-
+            yield Job(model, link, _parts(Results(output, model), link, methods))
     yield Job(models[-1], LINK_OF_WHOLE_RUNS, _whole_runs(Results(output, models[-1]), methods))
-    for link in LINK_ORDER:
-        for model in models:
-            yield Job(model, link, _parts(Results(output, model), link, methods, within=RUNNER_UP))
 
 
-def _parts(results: Results, link: int, methods: Sequence[str], within: float) -> list[tuple[Run, int]]:
-    """Return the untimed entries whose guessed time is `within` a factor of their method's best."""
+def _parts(results: Results, link: int, methods: Sequence[str]) -> list[tuple[Run, int]]:
+    """Return the untimed entries whose guessed time is near their method's best, after a local run as a control."""
     guesses = {}
     for entry in plan.ENTRIES:
         line = results.counted.get(entry)
@@ -86,13 +82,12 @@ def _parts(results: Results, link: int, methods: Sequence[str], within: float) -
 
     runs = []
     for method in methods:
-        if not plan.takes_part(method, link):
-            continue
         own = {entry: guess for entry, guess in guesses.items() if entry.method == method}
         for entry, guess in own.items():
-            if guess <= within * min(own.values()) and (link, entry) not in results.parts:
+            if guess <= RUNNER_UP * min(own.values()) and (link, entry) not in results.parts:
                 runs.append((_untuned(results.model, entry), _timed_steps(entry, link)))
-    return runs
+    control = (_untuned(results.model, plan.LOCAL), LOCAL_STEPS)
+    return [control, *runs] if runs else []
 
 
 def _untuned(model: str, entry: Entry) -> Run:
