@@ -5,9 +5,6 @@
 
 Sleeping stands for a GPU's computation, which leaves the CPU idle too. The model has 16 layers and 4.2 MB, so Horovod
 and DDP overlap their all-reduce with the backward pass. The methods take turns within one job.
-
-host-N makes each host one learner, with compression=N. horovod-fp16-xK has K times the batch, so it computes K times as
-long in a step.
 """
 
 import argparse
@@ -23,7 +20,6 @@ from torch import Tensor, nn
 import horovod_dpsgd as dpsgd
 from benchmarks.measurements.harness.measure import bytes_sent
 from benchmarks.measurements.harness.store import ResultStore
-from horovod_dpsgd.algorithms.traffic.link_fit import LADDER
 from horovod_dpsgd.job import process_group
 from horovod_dpsgd.job.groups import openmpi
 from horovod_dpsgd.job.learners import Learners
@@ -38,11 +34,8 @@ DPSGD_OPTIONS: dict[str, dict[str, Any]] = {
     "host-as-learner": {"ranks_per_learner": "host", "compression": "none"},
     "hierarchical": {"topology": "hierarchical"},
     "auto": {},
-    **{f"host-{n:g}": {"ranks_per_learner": "host", "compression": n} for n in (8, *LADDER)},
 }
-HOROVOD_FP16 = {f"horovod-fp16-x{multiple}": multiple for multiple in (1, 2, 4, 8)}  # with a multiple of the batch
-METHODS = ("horovod", *HOROVOD_FP16, "ddp", *DPSGD_OPTIONS)
-DEFAULT_METHODS = ("horovod", "ddp", "matching", "host-as-learner", "hierarchical", "auto")
+METHODS = ("horovod", "ddp", *DPSGD_OPTIONS)
 
 
 class SleepingLayer(nn.Linear):
@@ -92,9 +85,7 @@ def main() -> None:
 def arguments() -> argparse.Namespace:
     parser = OneLineParser("python -m benchmarks.measurements.between_hosts.step_time", description=__doc__)
     parser.add_argument("--seconds", type=float, default=0.34, help="of computation in a step (default: %(default)s)")
-    parser.add_argument("--methods", nargs="+", choices=METHODS, default=DEFAULT_METHODS)
-    parser.add_argument("--adamw", action="store_true", help="instead of SGD. DPSGD then rescales its updates")
-    parser.add_argument("--warmup", type=count, default=WARMUP_STEPS, help="steps before a turn (default: %(default)s)")
+    parser.add_argument("--methods", nargs="+", choices=METHODS, default=METHODS)
     parser.add_argument("--steps", type=count, default=6, help="in a turn (default: %(default)s)")
     parser.add_argument("--turns", type=count, default=3, help="of each method (default: %(default)s)")
     parser.add_argument("--link", default="", help="a description of the link, for --output")
@@ -104,12 +95,11 @@ def arguments() -> argparse.Namespace:
 
 def take_turn(method: str, learners: Learners, args: argparse.Namespace) -> Turn:
     """Train a new model by one method. Collective."""
-    seconds = args.seconds * HOROVOD_FP16.get(method, 1)
     steps = args.steps
     torch.manual_seed(0)  # Horovod does not copy rank 0's weights by itself
-    model = nn.Sequential(*(SleepingLayer(seconds / LAYERS) for _ in range(LAYERS)))
+    model = nn.Sequential(*(SleepingLayer(args.seconds / LAYERS) for _ in range(LAYERS)))
     torch.manual_seed(learners.rank)  # for its own batches
-    network, optimizer, close = wrap(method, model, args.adamw)
+    network, optimizer, close = wrap(method, model)
 
     def train(steps: int) -> None:
         for _ in range(steps):
@@ -118,7 +108,7 @@ def take_turn(method: str, learners: Learners, args: argparse.Namespace) -> Turn
             optimizer.step()
         learners.barrier()  # so that a turn lasts until its slowest rank has ended
 
-    train(args.warmup)
+    train(WARMUP_STEPS)
     bytes_before = bytes_sent()
     timeouts_before = tcp_timeouts()
     cpu_before = time.process_time()
@@ -134,25 +124,18 @@ def take_turn(method: str, learners: Learners, args: argparse.Namespace) -> Turn
     return Turn(elapsed / steps, sent / steps / model_bytes, timeouts / steps, cpu_seconds / steps)
 
 
-def wrap(
-    method: str, model: nn.Module, uses_adamw: bool = False
-) -> tuple[nn.Module, torch.optim.Optimizer, Callable[[], None]]:
+def wrap(method: str, model: nn.Module) -> tuple[nn.Module, torch.optim.Optimizer, Callable[[], None]]:
     """Return the network to call, its optimizer, and a function that ends the method's communication."""
-    optimizer: torch.optim.Optimizer
-    if uses_adamw:
-        optimizer = torch.optim.AdamW(model.parameters(), fused=True)  # as in the training programs
-    else:
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
-    if method.startswith("horovod"):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    if method == "horovod":
         import horovod.torch as hvd
 
         hvd.init()
-        compression = hvd.Compression.fp16 if method in HOROVOD_FP16 else hvd.Compression.none
         # Its background thread would otherwise use the link and the cores during the other methods' turns
-        return model, hvd.DistributedOptimizer(optimizer, model.named_parameters(), compression), hvd.shutdown
+        return model, hvd.DistributedOptimizer(optimizer, model.named_parameters()), hvd.shutdown
     if method == "ddp":
         return nn.parallel.DistributedDataParallel(model, bucket_cap_mb=DDP_BUCKET_MB), optimizer, lambda: None
-    decentralized = dpsgd.DecentralizedOptimizer(optimizer, model, rescale_updates=uses_adamw, **DPSGD_OPTIONS[method])
+    decentralized = dpsgd.DecentralizedOptimizer(optimizer, model, **DPSGD_OPTIONS[method])
     return model, decentralized, decentralized.close
 
 
@@ -177,7 +160,6 @@ def report(turns: dict[str, list[Turn]], args: argparse.Namespace, learners: Lea
     if args.output:
         store = ResultStore(args.output, packages=("torch", "horovod", "mpi4py"))
         settings = {"link": args.link, "computation": args.seconds, "ranks": learners.size, "steps": args.steps}
-        settings["optimizer"] = "adamw" if args.adamw else "sgd"
         for method, own in turns.items():
             store.append({"method": method, **settings, "turns": [turn._asdict() for turn in own]})
 

@@ -1,6 +1,6 @@
 """Run a training program whose SSGD damps its gradients, as `rescale_updates` does for eight learners.
 
-    python -m benchmarks.measurements.time_to_loss.damped_ssgd benchmarks.cv.train --algo ssgd ...
+    python -m benchmarks.measurements.many_hosts.damped_ssgd benchmarks.cv.train --algo ssgd ...
 
 That is no option of the library. It shows how much of DPSGD's result is owed to the damping, and not to gossip.
 """

@@ -1,12 +1,13 @@
 """Count the steps that several hosts need for the loss of SSGD, with and without `slow_momentum`.
 
-    python -m benchmarks.measurements.time_to_loss.many_hosts NOVELS --output many-hosts.jsonl
+    python -m benchmarks.measurements.many_hosts.llama NOVELS --output llama.jsonl
 
 Each host is one simulated learner, with the library's codec and rescaling. The Llama has 45,000 weights, so that long
 runs are affordable. DPSGD takes SSGD's learning rate. As a control, SSGD also runs with DPSGD's damping.
 """
 
 import itertools
+import math
 from dataclasses import replace
 from pathlib import Path
 
@@ -14,18 +15,27 @@ import torch
 
 from benchmarks.measurements.step_quality.results import Results
 from benchmarks.measurements.step_quality.training import RunSettings
-from benchmarks.measurements.time_to_loss.steps import multiple_of_steps
 from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 from horovod_dpsgd.topology import Doubling, Matching
 
-PROGRAM = "python -m benchmarks.measurements.time_to_loss.many_hosts"
+PROGRAM = "python -m benchmarks.measurements.many_hosts.llama"
 TOKENS = {"vocabulary": 384, "block_size": 16, "heldout_blocks": 4096}
 WIDTH = 32
 BETA_2 = 0.95
 LENGTH_RATIO = 1.4  # of SSGD's two runs
 TOPOLOGIES = (Doubling.name, Matching.name)
 METHODS = {"compressed": "DPSGD", "slow-momentum": "DPSGD with slow_momentum"}
+
+
+def multiple_of_steps(loss: float, baseline: float, shorter: float, length_ratio: float) -> float:
+    """Return a run's steps over those in which SSGD reaches its `loss`, which falls with the logarithm of the steps.
+
+    Args:
+        baseline: SSGD's loss after as many steps.
+        shorter: Its loss after a run that is shorter by `length_ratio`.
+    """
+    return math.pow(length_ratio, (loss - baseline) / (shorter - baseline))
 
 
 @exit_on_user_error(PROGRAM)

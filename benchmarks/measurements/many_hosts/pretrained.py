@@ -1,6 +1,6 @@
 """Fine-tune all weights of a pretrained model with compressed DPSGD, beside SSGD, PowerSGD and controls.
 
-    python -m benchmarks.measurements.time_to_loss.pretrained resnet18 CIFAR10 --output pretrained.jsonl
+    python -m benchmarks.measurements.many_hosts.pretrained resnet18 CIFAR10 --output pretrained.jsonl
 
 Each run is a job of the training programs, and all take SSGD's learning rate. One rank stands for a host, whose ranks
 would average their gradients. The methods are:
@@ -28,9 +28,9 @@ from benchmarks.measurements.harness.store import ResultStore, Row
 from horovod_dpsgd.report.table import markdown, median_and_range
 from horovod_dpsgd.terminal.command_line import OneLineParser, count, exit_on_user_error
 
-PROGRAM = "python -m benchmarks.measurements.time_to_loss.pretrained"
+PROGRAM = "python -m benchmarks.measurements.many_hosts.pretrained"
 METHOD = re.compile(r"ssgd(-damped)?|alone|(powersgd|elastic)-[1-9]\d*|(matching|doubling)-[1-9]\d*(-undamped)?")
-DAMPED_SSGD = "benchmarks.measurements.time_to_loss.damped_ssgd"
+DAMPED_SSGD = "benchmarks.measurements.many_hosts.damped_ssgd"
 DEFAULT_METHODS = ("ssgd", "ssgd-damped", "powersgd-5", "alone", "doubling-64")
 
 
