@@ -1,11 +1,10 @@
-"""Read text files that users provide, in the common encodings.
+"""Read text files that users provide.
 
-They may be UTF-8, or UTF-16 or UTF-32 with a byte-order mark, and may be compressed by gzip. Lines may end as on Unix,
+They may be UTF-8, or UTF-16 with a byte-order mark, and may be compressed by gzip. Lines may end as on Unix,
 Windows or old Macs, and at nothing else: form feeds, U+0085 and U+2028 are part of a line. The result has "\\n" for
 every line end, and no byte-order marks, not even those that `cat` leaves in the middle of joined files.
 """
 
-import codecs
 import gzip
 import re
 import zlib
@@ -15,29 +14,21 @@ from io import IncrementalNewlineDecoder
 from itertools import chain
 from pathlib import Path
 
+import webencodings
+
 from horovod_dpsgd.errors import DataError
 
 PIECE = 2**20  # bytes read at a time
 MARK = "\ufeff"
 GZIP = b"\x1f\x8b"
-LFS_POINTER = b"version https://git-lfs.github.com/spec/"  # what a clone without Git LFS has in place of a large file
-PACKED = {  # the magic number of each format, and the program that unpacks it
-    b"BZh": "bunzip2",
-    b"\xfd7zXZ\0": "unxz",
-    b"\x28\xb5\x2f\xfd": "unzstd",
-    b"PK\3\4": "unzip",
-    b"7z\xbc\xaf": "7z x",
-}
-UTF_8 = "utf-8"
+LFS_POINTER = "version https://git-lfs.github.com/spec/"  # what a clone without Git LFS has in place of a large file
 # A signed number as in -1, -3,7, +1.5e-3 or -5 %, or bare signs, which some tables have as labels
 PLAIN_NUMBER = re.compile(r" *([-+][.,]?\d[\d.,]*(e[-+]?\d+)? ?%?|[-+]+) *", re.ASCII | re.IGNORECASE)
 SHOWN = 20  # characters that an error message shows before bytes that are not text
-MARKS = {  # UTF-32 comes first: one of its marks begins like one of UTF-16's
-    codecs.BOM_UTF32_LE: "utf-32-le",
-    codecs.BOM_UTF32_BE: "utf-32-be",
-    codecs.BOM_UTF16_LE: "utf-16-le",
-    codecs.BOM_UTF16_BE: "utf-16-be",
-}
+REMEDY = (
+    "save it as UTF-8, for example with iconv -f ENCODING -t UTF-8 (western Windows: CP1252). "
+    "Unpack an archive first, and save a spreadsheet as CSV"
+)
 
 
 def read(path: Path) -> str:
@@ -76,36 +67,21 @@ def pieces(path: Path) -> Iterator[str]:
 
 def decoded(path: Path, chunks: Iterable[bytes]) -> Iterator[str]:
     """Yield the text of each chunk, read from `path`. Raises DataError for bytes that are not text."""
-    encoding = UTF_8
-    decoder = None
-    line = 1
-    tail = ""
+    decoder = webencodings.IncrementalDecoder("utf-8", errors="strict")  # unless a byte-order mark names UTF-16
     line_ends = IncrementalNewlineDecoder(None, translate=True)
+    line = 1
     for chunk in chain(filter(None, chunks), [b""]):
-        if decoder is None:
-            if chunk.startswith(LFS_POINTER):
-                raise DataError(f"{path} is a pointer of Git LFS, not the file itself: git lfs pull downloads it")
-            if path.suffix.lower() in (".xlsx", ".xls", ".ods") and b"\0" in chunk:
-                raise DataError(f"{path} is a spreadsheet: save it as CSV in UTF-8")
-            tool = next((tool for mark, tool in PACKED.items() if chunk.startswith(mark)), None)
-            if tool:
-                raise DataError(f"{path} is compressed: unpack it first, with {tool}")
-            encoding = next((name for mark, name in MARKS.items() if chunk.startswith(mark)), UTF_8)
-            decoder = codecs.getincrementaldecoder(encoding)()
-        wrong = b""
         try:
             text = line_ends.decode(decoder.decode(chunk, final=not chunk), final=not chunk)
         except UnicodeDecodeError as error:
-            text = line_ends.decode(error.object[: error.start].decode(encoding), final=True)
-            wrong = error.object[error.start : error.end]
-        if "\0" in text:
-            text = text.partition("\0")[0]
-            wrong = b"\0"
+            before = line_ends.decode(error.object[: error.start].decode(error.encoding), final=True)
+            raise _not_text(path, line, before, error.object[error.start : error.end], error.encoding) from error
+        if "\0" in text:  # valid UTF-8, but the file is damaged, or is UTF-16 without a mark
+            raise _not_text(path, line, text.partition("\0")[0], b"\0", "utf-8")
+        if line == 1 and text.startswith(LFS_POINTER):
+            raise DataError(f"{path} is a pointer of Git LFS, not the file itself: git lfs pull downloads it")
         line += text.count("\n")
         text = text.replace(MARK, "")
-        if wrong:
-            raise _not_text(path, line, tail + text, wrong, encoding, chunk)
-        tail = text[-SHOWN:]
         if text:
             yield text
 
@@ -118,20 +94,13 @@ def spreadsheet_text(text: str) -> str:
     return f"'{text}" if is_formula else text
 
 
-def _not_text(path: Path, line: int, before: str, wrong: bytes, encoding: str, chunk: bytes) -> DataError:
+def _not_text(path: Path, line: int, before: str, wrong: bytes, encoding: str) -> DataError:
     """Return the error for bytes that are not text.
 
     Args:
-        before: The text before these bytes.
-        chunk: What is near them in the file.
+        before: The text before these bytes, which begins in this `line`.
     """
+    line += before.count("\n")
     shown = before.rpartition("\n")[2][-SHOWN:] + "".join(f"\\x{byte:02x}" for byte in wrong)
-    if encoding != UTF_8:
-        advice = "it is damaged"
-    elif bytes(4) in chunk:  # no encoding has so many in a row
-        advice = "it is damaged: NULs have taken the place of text, as after a power failure"
-    elif b"\0" in chunk:
-        advice = "it has NULs, as UTF-16 without a byte-order mark; save it as UTF-8"
-    else:
-        advice = "save it as UTF-8, for example with iconv -f ENCODING -t UTF-8 (western Windows: CP1252)"
-    return DataError(f'{path} is not {encoding.upper()} text in line {line}, at "{shown}": {advice}')
+    place = f'in line {line}, at "{shown}"'
+    return DataError(f"{path} is not {encoding.upper()} text {place}: unless it is damaged, {REMEDY}")

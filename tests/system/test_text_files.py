@@ -45,7 +45,6 @@ FORMS = {
     "UTF-8 with a mark": TEXT.encode("utf-8-sig"),
     "UTF-16, little-endian": codecs.BOM_UTF16_LE + TEXT.encode("utf-16-le"),
     "UTF-16, big-endian": codecs.BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-    "UTF-32": TEXT.encode("utf-32"),
     "Windows' line ends": TEXT.replace("\n", "\r\n").encode(),
     "old Macs' line ends": TEXT.replace("\n", "\r").encode(),
     "no last line end": TEXT.encode().removesuffix(b"\n"),
@@ -75,7 +74,7 @@ characters = st.characters(exclude_categories=["Cs"], exclude_characters="\0\r\u
 @fuzz
 @given(
     text=st.text(characters, max_size=40),
-    encoding=st.sampled_from(["utf-8", "utf-8-sig", "utf-16", "utf-32"]),
+    encoding=st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
     line_end=st.sampled_from(["\n", "\r\n", "\r"]),
     piece=st.integers(4, 20),
 )
@@ -98,13 +97,14 @@ def test_the_number_is_that_of_the_line_that_is_wrong(path, text, piece):
 @pytest.mark.parametrize(
     ("content", "words"),
     [
-        (b"one\ntwo\nun caf\xe9 noir\n", 'is not UTF-8 text in line 3, at "un caf\\xe9": save it as UTF-8'),
-        ("été\nhiver\n".encode("utf-16-le"), "UTF-16 without a byte-order mark; save it as UTF-8"),
-        ("one\ntwo\n".encode("utf-16-be"), 'in line 1, at "\\x00": it has NULs'),
-        ("a\nbc".encode("utf-16")[:-1], 'is not UTF-16-LE text in line 2, at "b\\x63": it is damaged'),
-        (b"one\ntwo" + bytes(100), 'in line 2, at "two\\x00": it is damaged: NULs'),
-        (bz2.compress(b"one\n"), " is compressed: unpack it first, with bunzip2"),
-        (lzma.compress(b"one\n"), " is compressed: unpack it first, with unxz"),
+        (b"one\ntwo\nun caf\xe9 noir\n", 'is not UTF-8 text in line 3, at "un caf\\xe9": '),
+        ("été\nhiver\n".encode("utf-16-le"), "save it as UTF-8, for example with iconv"),
+        ("one\ntwo\n".encode("utf-16-be"), 'in line 1, at "\\x00": '),
+        ("one\ntwo\n".encode("utf-32"), 'is not UTF-8 text in line 1, at "\\x00": '),
+        ("a\nbc".encode("utf-16")[:-1], 'is not UTF-16-LE text in line 2, at "\\x63": unless it is damaged'),
+        (b"one\ntwo" + bytes(100), 'in line 2, at "two\\x00": unless it is damaged'),
+        (bz2.compress(b"one\n"), "Unpack an archive first"),
+        (lzma.compress(b"one\n"), "Unpack an archive first"),
         (b"version https://git-lfs.github.com/spec/v1\noid sha256:0\n", "is a pointer of Git LFS, not the file itself"),
         (gzip.compress(b"one\ntwo\n" * 100, mtime=0)[:-12], "cannot be read: Compressed file ended"),
     ],

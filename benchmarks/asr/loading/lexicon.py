@@ -38,7 +38,7 @@ def read_lexicon(path: Path) -> Lexicon:
     phones or with unknown ones.
     """
     lexicon: Lexicon = {}
-    for number, line in enumerate(_lines(path), 1):
+    for number, line in enumerate(text_files.lines(path), 1):
         word, *phones = SEPARATOR.split(COMMENT.sub("", line).strip())
         if not word:
             continue
@@ -94,12 +94,3 @@ def _is_number(text: str) -> bool:
     except ValueError:
         return False
     return True
-
-
-def _lines(path: Path) -> list[str]:
-    try:
-        return list(text_files.lines(path))
-    except DataError:
-        if not path.is_file() or not path.read_bytes().startswith(b";;;"):
-            raise
-        return path.read_text(encoding="latin-1").split("\n")  # CMUdict up to 0.7b begins with ;;; and is in Latin-1

@@ -46,11 +46,6 @@ def test_all_pronunciations_of_a_word_are_kept_in_order(tmp_path, second):
     assert read_lexicon(path) == {"tahini": ("T AH HH IY N IY", "T AA HH IY N IY")}
 
 
-def test_older_releases_of_cmudict_are_in_latin_1(tmp_path):
-    path = write(tmp_path / "x", ";;; # CMUdict\r\nD\xc9J\xc0  D EY2 ZH AA1\r\n".encode("latin-1"))
-    assert read_lexicon(path) == {"d\xe9j\xe0": ("D EY ZH AA",)}
-
-
 @pytest.mark.parametrize(
     ("content", "words"),
     [
@@ -58,7 +53,7 @@ def test_older_releases_of_cmudict_are_in_latin_1(tmp_path):
         (";;; nothing\n", "has no words"),
         ("plugh 0.5\n", "line 1: plugh has no phones"),
         ("# IPA\nplugh p l \u028c \u0261\n", "line 2: plugh has the phone \u028c, which is not one of CMUdict's"),
-        ("caf\xe9 K AE F EY\n".encode("latin-1"), "is not UTF-8 text in line 1"),
+        (";;; CMUdict 0.7b\ncaf\xe9 K AE F EY\n".encode("latin-1"), "is not UTF-8 text in line 2"),
     ],
 )
 def test_a_dictionary_that_cannot_be_used_is_refused_before_any_audio_is_read(

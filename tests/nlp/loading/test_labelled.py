@@ -269,7 +269,7 @@ def test_odd_classes_are_kept_with_a_warning(tmp_path, rows, warning):
         ({"a.csv": "Winds, 1998\n\nreport,force\ncalm,1"}, "line 3: the header has no column text, only report, force"),
         ({"a.tsv": '"text"\t"label"\n"1"\t"calm"\t"a"'}, "in R, use write.csv"),
         ({"a.tsv": '"text"\t"label"\n"a \\"calm\\" sea"\t"a"'}, "double the quotes"),
-        ({"a.xlsx": b"PK\3\4\x14\0"}, "is a spreadsheet: save it as CSV"),
+        ({"a.xlsx": b"PK\3\4\x14\0"}, "save a spreadsheet as CSV"),
         ({"train.txt": "__label__fog __label__rain wet"}, "line 1: the label ['fog', 'rain'] is a list"),
         *(
             ({"a.csv": as_csv(days("fog", "rain", both))}, "is a list")
