@@ -27,7 +27,7 @@ def draw(counts: np.ndarray, classes: Sequence[str], title: str, path: Path) -> 
     figure.colorbar(axes.imshow(percent, "Blues", vmin=0, vmax=100), label="% of the true class", shrink=0.8)
     axes.set(xlabel="predicted class", ylabel="true class", title=title)
     if size <= MAX_NAMED:
-        names = [name.encode(errors="replace").decode()[:NAME_LENGTH] for name in classes]
+        names = [name.encode(errors="backslashreplace").decode()[:NAME_LENGTH] for name in classes]
         axes.set_xticks(range(size), names, rotation=45, ha="right", rotation_mode="anchor", parse_math=False)
         axes.set_yticks(range(size), names, parse_math=False)
     for row, column in np.argwhere(counts).tolist() if size <= MAX_COUNTED else ():

@@ -139,7 +139,7 @@ def holds_predictions(path: Path, rules: Rules = CURRENT) -> bool:
     """Like `are_predictions`, for any file. Only its beginning is read, since a corpus may have thousands."""
     if path.suffix.lower() not in (".csv", ".json", ".jsonl") or not os.access(path, os.R_OK):
         return False
-    with path.open(encoding="utf-8", errors="replace") as file:
+    with path.open(encoding="utf-8", errors="surrogateescape") as file:  # any file, and only names are compared
         first = file.read(2**18).removeprefix("[\n").partition("\n")[0]
     if path.suffix.lower() == ".csv":
         return are_predictions(first.split(","), rules)

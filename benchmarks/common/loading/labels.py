@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from itertools import pairwise
 
+from benchmarks.common.loading import tables
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
 
@@ -29,7 +30,7 @@ def name_of(value: object, place: str, missing: Collection[str]) -> str:
     """Return a label's name, which is the same in all file formats, or "" if the label is missing."""
     if value is None:
         return ""
-    name = value.decode(errors="replace") if isinstance(value, bytes) else str(value)
+    name = tables.decoded(value, place) if isinstance(value, bytes) else str(value)
     name = " ".join(name.split())
     if isinstance(value, list | dict) or LIST.fullmatch(name):
         raise DataError(f"{place}: the label {name[:40]} is a list, but a sample must have exactly one class")

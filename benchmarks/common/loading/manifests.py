@@ -337,6 +337,7 @@ class Manifests:
         others |= {MAYBE_GROUP + column: column for column in likely}
         by_split: dict[str, Rows] = defaultdict(lambda: Rows(table, [], {role: [] for role in others}, set(), []))
         scope = self.listing.scope(table.path)
+        tables.check_text(table.path, others[self.columns.target])
         if tables.holds_files(table.path, table.columns["file"]):
             records = unpacking.records(table.path, table.columns["file"], [*used, *likely])
         else:

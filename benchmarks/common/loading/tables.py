@@ -13,7 +13,10 @@ from benchmarks.common.loading import delimited, limits
 from benchmarks.common.loading.delimited import Skip, refuse
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.system import text_files
+from horovod_dpsgd.system.once import Once
+from horovod_dpsgd.system.processes import environment_local_rank
 from horovod_dpsgd.terminal.installed import require
+from horovod_dpsgd.terminal.progress import say
 
 ROWS = 1000  # in a read of a table
 BYTES = 2**23  # in such a read, on average, if the rows are as large as images
@@ -22,10 +25,13 @@ ARROW_FILE = b"ARROW1"  # the other form of Arrow files is a stream, which `data
 SHARD = re.compile(r"(?P<set>.*?)(?P<number>\d+)-of-(?P<all>\d+)(-[\da-f]+)?\.")  # older names also have a checksum
 SHARD_NUMBER = re.compile(r"[-_.]?(part|shard|chunk)?[-_.]?\d+(-of-\d+)?(-[\da-f]+)?(?=\.)")
 JSON_LINES = ("jsonl", "json", "ndjson", "jsonlines")
+HALF_CHARACTER = re.compile(r"[\ud800-\udfff]")  # a surrogate without its partner
 RECORDS = "save the records as JSON Lines or as one array (in pandas, to_json(orient='records'))"
 RECORD = "<record>"  # in place of a column's name, it asks for the whole row as a dictionary
 Rows = Iterator[tuple[str, Sequence[Any]]]  # where each row is in its file, and its values
 Reader = Callable[[Path, Sequence[str]], Rows]  # reads these columns of a file. Raises DataError if it is damaged
+
+_say_once = Once(lambda message, place: say(message % place))
 
 
 class MissingColumn(DataError):
@@ -269,13 +275,13 @@ def missing_shards(paths: Sequence[Path]) -> Iterator[str]:
 
 
 def as_text(cell: object) -> str:
-    """Return any cell as text, without padding."""
+    """Return any cell as text, without padding. Bytes that are not UTF-8, as in a binary ID, are written as \\xe9."""
     if isinstance(cell, str):
         return cell.strip()
     if isinstance(cell, dict) and "path" in cell:  # a file, as `datasets` writes it to JSON
         return as_text(cell["path"])
     if isinstance(cell, bytes):
-        return cell.decode(errors="replace")
+        return cell.decode(errors="backslashreplace")
     return "" if cell is None else str(cell)
 
 
@@ -284,4 +290,28 @@ def as_bytes(value: object, place: str) -> bytes:
     if not isinstance(value, str | bytes | None):
         advice = f": if it is a whole column, {RECORDS}" if isinstance(value, dict | list) else ""
         raise DataError(f"{place}: {repr(value)[:40]} is not text{advice}")
-    return value.encode(errors="replace") if isinstance(value, str) else value or b""
+    if not isinstance(value, str):
+        return value or b""
+    try:
+        return value.encode()
+    except UnicodeEncodeError:
+        # Valid JSON, and common where texts were cut in an emoji. One such row must not stop the run on a large corpus
+        if environment_local_rank() == 0:
+            _say_once('warning: halves of characters, such as \\ud83d, are read as "?". The first is in %s', place)
+        return HALF_CHARACTER.sub("?", value).encode()
+
+
+def decoded(value: object, place: str) -> str:
+    """Return the text in a cell that a model reads or learns. Raises DataError if it is not UTF-8 text or null."""
+    content = as_bytes(value, place)
+    try:
+        return content.decode()
+    except UnicodeDecodeError as error:
+        raise DataError(f"{place}: {content[:40]!r} is not UTF-8 text: store the column as strings") from error
+
+
+def check_text(path: Path, column: str) -> None:
+    """Raise DataError if a column has bytes that are not UTF-8 text."""
+    if holds_files(path, column):
+        for place, (cell,) in arrow_rows(path, [column]):
+            decoded(cell, f"{path}, {place}")

@@ -45,7 +45,7 @@ def records(table: Path, file_column: str, others: Sequence[str]) -> Iterator[di
                     if not file.exists() or file.stat().st_size != len(content):  # another run may be reading it
                         file.write_bytes(content)
                 row = {column: record.get(column) for column in others} | {file_column: file}
-                rows.write(f"{json.dumps(row, default=_as_text)}\n".encode())
+                rows.write(f"{json.dumps(row, default=tables.as_text)}\n".encode())
                 shown.update()
 
     return tables.records(load_or_create(folder, find, unpack, "unpacked files to the cache"))
@@ -60,7 +60,3 @@ def _file_name(path: str | None) -> str:
     """Return the last name of a path, which cannot lead out of the cache. Return "" if no file can have that name."""
     name = PureWindowsPath(path or "").name.lstrip(".")
     return name if name.isprintable() and len(name.encode()) <= MAX_NAME else ""
-
-
-def _as_text(value: object) -> str:
-    return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

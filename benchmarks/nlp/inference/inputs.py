@@ -33,7 +33,11 @@ class Input(NamedTuple):
 def read(request: Request, columns: Sequence[str]) -> Iterator[Input]:
     """Yield the inputs one at a time. Of a table, the first of the `columns` that it has is read."""
     for number, prompt in enumerate(request.prompts, 1):
-        yield Input(f"prompt {number}", os.fsencode(prompt).decode(errors="replace"), "prompt", {})
+        try:
+            text = os.fsencode(prompt).decode()
+        except UnicodeDecodeError as error:
+            raise DataError(f"prompt {number} is not UTF-8 text: set the terminal's encoding to UTF-8") from error
+        yield Input(f"prompt {number}", text, "prompt", {})
     columns = [request.column] if request.column else sorted(columns, key=str.isdecimal)  # a name is safer
     for each in inputs.read(request, lambda path: _in_file(path, columns, request), holds_predictions):
         limits.warn_if_long(each.source, len(each.text))
@@ -53,7 +57,10 @@ def _in_file(path: Path, columns: Sequence[str], request: Request) -> Iterator[I
     for place, cells in tables.usable_records(path, column, request.skip):
         cell = cells.pop(_spelled(column, list(cells)), None)
         cell = cell if isinstance(cell, str | bytes | None) else json.dumps(cell, ensure_ascii=False, default=str)
-        yield Input(place, tables.as_bytes(cell, place).decode(errors="replace"), column, cells)
+        try:
+            yield Input(place, tables.decoded(cell, place), column, cells)
+        except DataError as problem:
+            request.skip(str(problem))
 
 
 def _column(path: Path, columns: Sequence[str]) -> str:

@@ -15,7 +15,7 @@ import numpy as np
 
 from benchmarks.common.loading import groups, labels, limits, splits, tables, untrained
 from benchmarks.common.loading.rules import CURRENT, Rules
-from benchmarks.common.loading.tables import MissingColumn, are_shards, as_bytes
+from benchmarks.common.loading.tables import MissingColumn, are_shards
 from benchmarks.common.wording import abridged, not_read, say_nothing
 from benchmarks.nlp.loading import layouts
 from benchmarks.nlp.loading.split_files import SplitFiles
@@ -312,7 +312,7 @@ def _rows(files: Text, folder: Path, part: str, columns: Sequence[str]) -> Itera
         return
     try:
         for path, place, (text, label) in files.rows(columns):
-            yield path, place, as_bytes(text, place).decode(errors="replace"), label
+            yield path, place, tables.decoded(text, place), label
     except MissingColumn as error:
         advice = "--set data_options.text_column=NAME --set data_options.label_column=NAME selects others"
         raise DataError(f"{error}: {advice}") from error
