@@ -34,7 +34,7 @@ def images(path):
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        *(("a.csv", f'ID,Text\n{bad}\n1,x\n2,"y\nz"\n') for bad in ("0,a, b", '0,"a', '0,"a" b', "0", "0,")),
+        *(("a.csv", f'ID,Text\n{bad}\n1,x\n2,"y\nz"\n') for bad in ("0,a, b", '0,"a" b', "0", "0,")),
         *(("a.jsonl", f'\n{bad}\n{{"ID":"1","text":"x"}}\n{{"ID":"2","text":"y\\nz"}}') for bad in ('{"t', "{}", "3")),
     ],
 )
@@ -42,6 +42,11 @@ def test_a_damaged_row_is_the_only_one_that_is_skipped(tmp_path, name, content):
     found, (skipped,) = texts(write(tmp_path / name, content))
     assert [(each.others["ID"], each.text) for each in found] == [("1", "x"), ("2", "y\nz")]
     assert "line 2" in skipped and found[1].source.endswith("line 4")
+
+
+def test_an_unclosed_quote_does_not_swallow_rows(tmp_path):
+    line = error_line(DataError, texts, write(tmp_path / "a.csv", 'ID,Text\n0,w\n1,"x\n2,y\n3,z\n'))
+    assert "line 3: unexpected end of data: " in line and "double the quotes" in line
 
 
 def test_a_table_that_breaks_off_is_an_error(tmp_path):

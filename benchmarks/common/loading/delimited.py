@@ -2,6 +2,10 @@
 
 Byte order marks, title lines above the header, and line breaks in quoted fields are accepted. A TSV file may quote its
 fields as CSV does, or not at all. A row with too many fields or an unclosed quote is an error.
+
+`csv.reader` splits the rows, but must be told their form. The suffix does not tell it: spreadsheets write semicolons
+into .csv files, and pandas quotes the texts of a .tsv file, while Common Voice does not. A wrong form can give other
+texts without any error.
 """
 
 import csv
@@ -120,12 +124,22 @@ def _split(line: str, separator: str, strict: bool = False) -> list[str]:
 
 
 def rows(path: Path, layout: Layout, skip: Skip) -> Iterator[tuple[int, list[str]]]:
-    """Yield the line number and the fields of each row. After a damaged one, go on with its second line."""
+    """Yield the line number and the fields of each row. `skip` is told of each damaged line.
+
+    Raises DataError for a damaged row of several lines, since a stray quotation mark may have drawn in other rows.
+    """
     top, separator, names = layout
-    lines = _Lines(path, top)
-    reader = _reader(lines, separator, quoted=separator not in RARE_IN_TEXTS or _is_quoted(path, layout))
+    last = top  # the number of the last line that was read
+
+    def lines() -> Iterator[str]:
+        nonlocal last
+        for line in islice(text_files.lines(path), top, None):
+            last += 1
+            yield f"{line}\n"
+
+    reader = _reader(lines(), separator, quoted=separator not in RARE_IN_TEXTS or _is_quoted(path, layout))
     while True:
-        number = lines.begin_row()
+        number = last + 1
         try:
             row = next(reader, None)
             if row is None:
@@ -134,38 +148,13 @@ def rows(path: Path, layout: Layout, skip: Skip) -> Iterator[tuple[int, list[str
                 raise csv.Error(f"{len(row)} fields, but {len(names)} in the {'header' if top else 'other rows'}")
         except csv.Error as error:
             advice = f"put texts that contain {separator!r} or quotes in double quotes, and double the quotes in them"
-            skip(f"{path}, line {number}: {error}: {advice} (in R, use write.csv, not write.table)")
-            lines.rewind()
+            report = skip if last == number else refuse
+            report(f"{path}, line {number}: {error}: {advice} (in R, use write.csv, not write.table)")
             continue
         if row != names and "".join(row).strip():  # files that were concatenated repeat the header
             yield number, row
         elif len(row) == len(names) == 1 and skip is not refuse:  # pandas writes "" for a missing value
             skip(f"{path}, line {number} is empty, or repeats the header")
-
-
-class _Lines(Iterator[str]):
-    """The lines below the header. Those that a stray quotation mark has drawn into a row can be read again."""
-
-    def __init__(self, path: Path, top: int) -> None:
-        self._unread = islice(text_files.lines(path), top, None)
-        self._number = top + 1
-        self._row: list[str] = []
-        self._again: list[str] = []  # in reverse order
-
-    def __next__(self) -> str:
-        self._row.append(self._again.pop() if self._again else f"{next(self._unread)}\n")
-        return self._row[-1]
-
-    def begin_row(self) -> int:
-        """Return the number of the next line."""
-        self._number += len(self._row)
-        self._row.clear()
-        return self._number
-
-    def rewind(self) -> None:
-        """Go back to the second line of the current row."""
-        while len(self._row) > 1:
-            self._again.append(self._row.pop())
 
 
 def _reader(lines: Iterator[str], separator: str, quoted: bool) -> Iterator[list[str]]:
