@@ -3,8 +3,6 @@
 mpirun, horovodrun and Slurm forward a program's output line by line. A bar writes carriage returns, so it would not
 appear there until the end.
 
-Progress is shown every few seconds, even if there is none: a single step of the work may take minutes.
-
 Commands print through this module, which escapes control characters in the user's text. The streams themselves stay
 as they are, because the bars of tqdm and of other libraries need such characters.
 """
@@ -14,7 +12,6 @@ from __future__ import annotations
 import functools
 import io
 import logging
-import math
 import sys
 import threading
 import time
@@ -27,35 +24,33 @@ from horovod_dpsgd.errors import escaped
 if TYPE_CHECKING:
     from tqdm import tqdm
 
-ELAPSED = "{desc}: {elapsed} so far"
-NOTHING_DONE = "{desc}: {n_fmt} of {total_fmt} {unit}s, {elapsed} so far"
+UNCOUNTED = "{desc}: {elapsed} so far"
 LINE = "{desc}: {n_fmt} of {total_fmt} {unit}s, {remaining} left, {rate_fmt}{postfix}"
 LINE_WITHOUT_TOTAL = "{desc}: {n_fmt} {unit}s, {rate_fmt}{postfix}"
 SECONDS_BETWEEN_LINES = 10.0
-SHORT = 1.0  # seconds: work that takes less shows no progress
-
-_bars: list[tuple[tqdm, _WholeLines | None]] = []  # not closed yet, the innermost last
 
 
 def bar(description: str, total: int | None = None, unit: str = "step", done: int = 0, leave: bool = True) -> tqdm:
     """Return a progress bar on stderr, to be updated and closed, with `done` of `total` already done.
 
     Args:
-        unit: What is counted; "" for work without a count, whose elapsed time is shown if it takes long.
+        unit: What is counted; "" for work without a count, which gets one line if it takes long.
         leave: A full bar stays in the terminal.
     """
     make = _bar_class()
     options = {"desc": escaped(description), "total": total, "unit": unit, "initial": done}
-    lines = None if sys.stderr.isatty() else _WholeLines(sys.stderr)
-    if lines is not None:  # only the thread writes. Closing adds a last line if the thread has written one
-        shown = make(**options, mininterval=math.inf, delay=math.inf, leave=True, file=lines)
-    elif unit:
-        shown = make(**options, mininterval=1.0, leave=leave, dynamic_ncols=True)
-    else:
-        shown = make(**options, bar_format=ELAPSED, delay=SECONDS_BETWEEN_LINES, leave=False, dynamic_ncols=True)
-    _bars[:] = [*(pair for pair in _bars if not pair[0].disable), (shown, lines)]
-    _start_showing()
-    return shown
+    if unit and sys.stderr.isatty():
+        return make(**options, mininterval=1.0, leave=leave, dynamic_ncols=True)
+    counted = LINE if total is not None else LINE_WITHOUT_TOTAL
+    return make(
+        **options,
+        file=_WholeLines(sys.stderr),
+        bar_format=counted if unit else UNCOUNTED,
+        position=0,  # or the lines of an inner bar would move the cursor
+        delay=SECONDS_BETWEEN_LINES,
+        mininterval=SECONDS_BETWEEN_LINES,
+        miniters=2,  # with more than 1, tqdm's monitor shows a bar once even if nothing moves
+    )
 
 
 @contextmanager
@@ -73,8 +68,8 @@ def aside(steps: tqdm, description: str, total: int | None = None, unit: str = "
 def say(line: str) -> None:
     """Print a line to stderr at once, above any bars."""
     line = escaped(line)
-    if _bars:
-        _bars[-1][0].write(line, file=sys.stderr)
+    if _bar_class.cache_info().currsize:  # programs that show no bars do without tqdm
+        _bar_class().write(line, file=sys.stderr)
     else:
         print(line, file=sys.stderr)
     sys.stderr.flush()
@@ -103,61 +98,15 @@ def _bar_class() -> type[tqdm]:
     return tqdm
 
 
-@functools.cache
-def _start_showing() -> None:
-    """Start the thread that refreshes all bars."""
-
-    def refresh() -> None:
-        while True:
-            time.sleep(min(SHORT, SECONDS_BETWEEN_LINES))
-            innermost = True
-            for shown, lines in reversed(_bars):
-                with shown.get_lock():
-                    if shown.disable:  # it is closed
-                        continue
-                    if lines is None:
-                        if time.time() - shown.start_t >= shown.delay:
-                            shown.display()
-                            shown.delay = 0  # so that it is cleared at the end
-                    elif innermost and lines.are_due():
-                        shown.bar_format = _line(shown)
-                        shown.display(pos=0)
-                        if shown.unit:
-                            shown.delay = 0  # so that it also has a last line
-                    innermost = False
-
-    threading.Thread(target=refresh, name="shows progress", daemon=True).start()
-
-
-def _line(shown: tqdm) -> str:
-    """Return what a line says of this bar, as tqdm's `bar_format`."""
-    if shown.n > shown.initial:
-        return LINE if shown.total is not None else LINE_WITHOUT_TOTAL
-    return NOTHING_DONE if shown.total is not None else ELAPSED
-
-
 class _WholeLines(io.TextIOBase):
-    """Writes each refresh of a bar as a new line.
-
-    Attributes:
-        written: When any bar wrote the last one.
-    """
-
-    written = time.monotonic()
+    """Writes each refresh of a bar as a new line, above any bars in a terminal."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
-        self._begun = time.monotonic()
 
     def write(self, text: str) -> int:
         line = text.strip()
         if line:
-            self._stream.write(f"{line}\n")
+            _bar_class().write(line, file=self._stream)
             self._stream.flush()
-            _WholeLines.written = time.monotonic()
         return len(text)
-
-    def are_due(self) -> bool:
-        """Return whether a line is due. Time before this bar counts, so that many short tasks also show progress."""
-        now = time.monotonic()
-        return now - self.written >= SECONDS_BETWEEN_LINES and now - self._begun >= min(SHORT, SECONDS_BETWEEN_LINES)
