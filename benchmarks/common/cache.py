@@ -63,6 +63,7 @@ def locked(folder: Path, writing: str = "to the cache") -> Iterator[None]:
         folder.mkdir(parents=True, exist_ok=True)
         with (folder / ".lock").open("w") as lock:
             try:
+                # Not filelock: it calls flock, which on GPFS excludes only the processes of one host
                 fcntl.lockf(lock, fcntl.LOCK_EX)
             except OSError as error:
                 message = "%s cannot be locked (%s): with learners on several hosts, set XDG_CACHE_HOME to a local disk"
