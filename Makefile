@@ -45,7 +45,7 @@ SITE = *.md CITATION.cff LICENSE benchmarks docs examples horovod_dpsgd hostfile
 .DEFAULT_GOAL := help
 
 help:
-	@echo "make env    build .venv with PyTorch, MPI and Horovod; then: . .venv/bin/activate"
+	@echo "make env    build .venv with PyTorch, MPI and Horovod, and download MNIST; then: . .venv/bin/activate"
 	@echo "make demo   make env, then the paper's result on MNIST, and DPSGD against DDP on a slow link with faults"
 	@echo "make demo-rates   make env, then compare SSGD and DPSGD over the learning rate"
 	@echo "make quick  make env, then ruff, the library's cheap tests, simulated jobs and one real exchange: two minutes"
@@ -69,6 +69,7 @@ help:
 env:
 	@$(PYTHON) tools/bootstrap.py $(if $(MPI),--mpi $(MPI)) $(if $(HOROVOD),--horovod $(HOROVOD)) $(MORE) \
 	    --torch-version '$(TORCH_VERSION)' --torch-index '$(TORCH_INDEX)'
+	@$(IN_VENV) tools/fetch-mnist
 
 # One seed of results/first-comparison, and a part of results/comparison that needs no torchft
 MNIST = $(IN_VENV) horovodrun -np 8 python benchmarks/cv/train.py --recipe mnist-deep --seed 2 \
