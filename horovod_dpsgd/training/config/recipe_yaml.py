@@ -2,6 +2,9 @@
 
 PyYAML reads YAML 1.1, where 1:4 is 64 (minutes and seconds), 010 is 8, and 1e-3 is text. Here 1e-3 is a number, and 1:4
 and dates are text, as in YAML 1.2. yes, no, on and off are still true and false.
+
+ruamel.yaml would need as much help. It reads no as text, which counts as true in a model's options, and a stored 08 as
+a number. It refuses tabs too, and writes 1:4 and 1e-05 in a way that PyYAML misreads.
 """
 
 import re

@@ -255,6 +255,12 @@ def test_options_are_read_as_they_look(folder):
     assert load_text(folder, text).data_options == expected
 
 
+def test_a_written_recipe_has_the_same_values_for_us_and_for_pyyaml(folder):
+    options = {"texts": ["1:4", "no", "08", "010", "0o17", "1e-3", "2024-01-31", "="], "numbers": [1e-5, 10, False]}
+    text = load(folder, BASE, data_options=options).text()
+    assert load_text(folder, text).data_options == yaml.safe_load(text)["data_options"] == options
+
+
 @pytest.mark.parametrize(("encoding", "name"), [("utf-8-sig", "a.YAML"), ("utf-16", "b.Yml")])
 def test_a_recipe_may_be_saved_on_windows(tmp_path, encoding, name):
     (tmp_path / name).write_bytes(yaml.safe_dump(BASE).replace("\n", "\r\n").encode(encoding))
