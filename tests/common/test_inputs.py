@@ -5,6 +5,7 @@ import pytest
 from conftest import error_line
 
 from benchmarks.common import inputs
+from benchmarks.common.loading import tables
 from benchmarks.common.trained_model import Prediction, Request
 from benchmarks.cv.loading.image_tables import COLUMNS
 from benchmarks.inference import output
@@ -47,6 +48,20 @@ def test_a_damaged_row_is_the_only_one_that_is_skipped(tmp_path, name, content):
 def test_an_unclosed_quote_does_not_swallow_rows(tmp_path):
     line = error_line(DataError, texts, write(tmp_path / "a.csv", 'ID,Text\n0,w\n1,"x\n2,y\n3,z\n'))
     assert "line 3: unexpected end of data: " in line and "double the quotes" in line
+
+
+def test_a_row_that_is_not_utf_8_is_skipped_but_a_binary_id_is_kept(tmp_path):
+    pyarrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+    parquet.write_table(pyarrow.table({"id": [b"\xfe", b"\xff"], "text": [b"caf\xe9", b"tea"]}), tmp_path / "a.parquet")
+    (found,), (skipped,) = texts(tmp_path / "a.parquet")
+    assert (found.text, tables.as_text(found.others["id"])) == ("tea", "\\xff")
+    assert "row 1: b'caf\\xe9' is not UTF-8 text" in skipped
+
+
+def test_a_prompt_that_is_not_utf_8_is_refused():
+    found = text_inputs.read(Request([], ["caf\udce9"], print, print), ["text"])
+    assert "prompt 1 is not UTF-8 text" in error_line(DataError, list, found)
 
 
 def test_a_table_that_breaks_off_is_an_error(tmp_path):

@@ -179,7 +179,7 @@ def test_without_download_nothing_is_fetched_and_the_damaged_file_is_named(tmp_p
 @pytest.mark.parametrize(
     ("program", "reason"),
     [
-        ("raise RuntimeError('Tried a mirror, got:\\nno route\\n')", "no route"),
+        ("raise RuntimeError('A mirror:\\nno route\\n')", "no route"),
         ("raise SystemExit(7)", "exit status 7"),
     ],
 )

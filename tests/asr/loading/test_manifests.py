@@ -75,6 +75,15 @@ def test_one_split_of_parquet_files_is_read_without_a_training_split(tmp_path):
     assert (spoken.name, spoken.speaker, *contents([spoken])) == ("a.wav", "7", ("sound", "go"))
 
 
+def test_a_transcript_in_bytes_must_be_utf_8(tmp_path):
+    table = tmp_path / "train.parquet"
+    rows = [{"audio": {"bytes": b"sound", "path": "a.wav"}, "text": "café".encode(), "speaker_id": b"\xff"}]
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), table)
+    assert [(spoken.text, spoken.speaker) for spoken in read_all(table)] == [("café", "\\xff")]
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist([rows[0] | {"text": b"caf\xe9"}]), table)
+    assert "row 1: b'caf\\xe9' is not UTF-8 text" in error_line(DataError, read_all, table)
+
+
 def test_offsets_select_parts_of_a_recording(tmp_path):
     rows = [{"text": "go", "duration": 1.5}, {"text": "stop", "offset": "2,5", "duration": 1}]
     lines = "\n".join(json.dumps({"audio_filepath": "a.wav"} | row) for row in rows)

@@ -8,6 +8,7 @@ from conftest import error_line
 from support.inference_commands import evaluate, train
 from support.labelled_texts import ROWS, TOKENS, as_csv
 
+from benchmarks.common.loading import tables
 from benchmarks.nlp.encoder_task import DataOptions
 from benchmarks.nlp.labelled_task import find_files, new_parts
 from benchmarks.nlp.loading import labelled
@@ -59,6 +60,25 @@ def test_parquet_with_columns_of_other_names(tmp_path):
     parquet.write_table(table, tmp_path / "winds.parquet")
     train, heldout, *_ = load(tmp_path, {}, ("report", "force"))
     assert sorted(train + heldout) == sorted(ROWS)
+
+
+@pytest.mark.parametrize("column", ["text", "label"])
+def test_bytes_are_read_only_if_they_are_utf_8(tmp_path, column):
+    pyarrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+    columns = {"text": [b"calm", "bö".encode()], "label": [b"a", "é".encode()]}
+    for part in ("train", "dev"):
+        parquet.write_table(pyarrow.table(columns), tmp_path / f"{part}.parquet")
+    assert load(tmp_path, {})[0] == [("calm", "a"), ("bö", "é")]
+    parquet.write_table(pyarrow.table(columns | {column: [b"a", b"caf\xe9"]}), tmp_path / "train.parquet")
+    assert "train.parquet, row 2: b'caf\\xe9' is not UTF-8 text" in error_line(DataError, load, tmp_path, {})
+
+
+def test_half_a_character_is_a_question_mark_with_a_warning(tmp_path, capsys):
+    tables._say_once.forget()
+    content = as_json_lines([("calm", "a"), ("gale \ud83d", "b")])
+    assert load(tmp_path, {"train.jsonl": content, "dev.jsonl": content})[0] == [("calm", "a"), ("gale ?", "b")]
+    assert capsys.readouterr().err.count('are read as "?". The first is in ') == 1
 
 
 def test_classes_have_the_names_of_each_file_s_schema(tmp_path):
