@@ -26,7 +26,7 @@ class ResultStore:
 
     def __init__(self, path: Path, packages: Sequence[str] = ("torch",), defaults: Row | None = None) -> None:
         self._path = path
-        self._lock = FileLock(path.with_name(f".{path.name}.lock"))
+        self._lock_file = path.with_name(f".{path.name}.lock")
         self._defaults = defaults or {}
         versions = {"python": platform.python_version()} | {name: installed.version(name) for name in packages}
         # Noted now, since the clone may change during a long measurement
@@ -37,7 +37,7 @@ class ResultStore:
         """Return the results that have all these settings, oldest first. Raises UserError if the file is damaged."""
         if not self._path.exists():
             return []
-        with self._lock:
+        with FileLock(self._lock_file):
             results = [self._defaults | line for line in read(self._path)]
         wanted = json.loads(json.dumps(settings))  # as they are stored, with lists for tuples
         return [result for result in results if wanted.items() <= result.items()]
@@ -45,7 +45,7 @@ class ResultStore:
     def append(self, result: Row) -> Row:
         """Store a run's settings and figures with their `provenance`, and return that line."""
         line = result | self.provenance
-        with self._lock, self._path.open("a") as file:
+        with FileLock(self._lock_file), self._path.open("a") as file:
             file.write(json.dumps(line) + "\n")
         return line
 
