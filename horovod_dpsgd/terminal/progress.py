@@ -49,7 +49,7 @@ def bar(description: str, total: int | None = None, unit: str = "step", done: in
         position=0,  # or the lines of an inner bar would move the cursor
         delay=SECONDS_BETWEEN_LINES,
         mininterval=SECONDS_BETWEEN_LINES,
-        miniters=2,  # with more than 1, tqdm's monitor shows a bar once even if nothing moves
+        miniters=1 if unit else 2,  # with more than 1, tqdm's monitor shows a bar once although nothing moves
     )
 
 
