@@ -2,7 +2,8 @@
 
 An MP3 is a sequence of frames without an index. The first may be a Xing frame, which has their number instead of sound.
 Left alone, libsndfile stops after that number, or after a guess from the size of the first frame, and it seeks by
-reading from the start. FFmpeg's decoder would round differently, and so change the samples of stored runs.
+reading from the start. So does FFmpeg, unless it is told to seek fast: then it guesses the place, and returns other
+sound. Its decoder also rounds differently, which would change the samples of stored runs.
 """
 
 import re
