@@ -169,7 +169,7 @@ def _fill(cache: Path) -> None:
 
 def _download(work: Path) -> Path:
     """Return the folder below `work` into which torchvision has downloaded the files. Raises DataError if it fails."""
-    command = [sys.executable, "-c", DOWNLOAD, work]
+    command = [sys.executable, "-c", DOWNLOAD, str(work)]
     done = subprocess.run(command, cwd=work, stdin=subprocess.DEVNULL, capture_output=True, text=True)
     if done.returncode != 0:
         reason = done.stderr.strip().rpartition("\n")[2] or f"exit status {done.returncode}"
