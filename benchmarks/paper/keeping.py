@@ -4,16 +4,14 @@ A tar.xz would be half as large. But every system opens a zip, one run is read w
 for a run that is added, since the bytes of the others stay as they are.
 """
 
-import fcntl
 import io
-import os
 import shutil
 import zipfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from pathlib import Path
 
-from horovod_dpsgd.errors import UserError
+from filelock import FileLock
+
 from horovod_dpsgd.report import archive
 from horovod_dpsgd.system.files import write_whole
 
@@ -22,7 +20,7 @@ def put(folder: Path, files: Mapping[str, Path]) -> None:
     """Copy files into a folder, or into the archive that stands for it.
 
     An archive is replaced as a whole, so that an interruption leaves the old one. What is on disk beside an archive
-    is read first, and so is replaced there. Raises UserError if the archive is damaged or cannot be locked.
+    is read first, and so is replaced there. Raises UserError if the archive is damaged.
 
     Args:
         files: The files, by their path in the folder.
@@ -38,7 +36,7 @@ def put(folder: Path, files: Mapping[str, Path]) -> None:
             shutil.copyfile(source, target)
     if packed:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with _locked(path):
+        with FileLock(path.with_name(f".{path.name}.lock")):
             before = archive.opened(path)
             contents = {name: before.read(name) for name in before.names} if before else {}
             write_whole(path, _zipped(path.stem, contents | packed))
@@ -53,17 +51,3 @@ def _zipped(folder: str, files: Mapping[str, bytes]) -> bytes:
             entry.external_attr = 0o644 << 16  # else unzip makes files that nobody may read
             packed.writestr(entry, data, zipfile.ZIP_DEFLATED, compresslevel=9)
     return buffer.getvalue()
-
-
-@contextmanager
-def _locked(path: Path) -> Iterator[None]:
-    """Wait until no other process adds to the archive. Each replaces the file: the lock must be on the newest."""
-    while True:
-        with path.open("ab") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_EX)
-            except OSError as error:  # a file system without locks
-                raise UserError(f"{path} cannot be locked ({error.strerror}): unpack it there") from error
-            if path.exists() and os.path.samestat(os.fstat(file.fileno()), path.stat()):
-                yield
-                return
