@@ -5,6 +5,7 @@ import pytest
 from conftest import error_line
 
 from benchmarks.common import inputs
+from benchmarks.common.loading import tables
 from benchmarks.common.trained_model import Prediction, Request
 from benchmarks.cv.loading.image_tables import COLUMNS
 from benchmarks.inference import output
@@ -34,7 +35,7 @@ def images(path):
 @pytest.mark.parametrize(
     ("name", "content"),
     [
-        *(("a.csv", f'ID,Text\n{bad}\n1,x\n2,"y\nz"\n') for bad in ("0,a, b", '0,"a', '0,"a" b', "0", "0,")),
+        *(("a.csv", f'ID,Text\n{bad}\n1,x\n2,"y\nz"\n') for bad in ("0,a, b", '0,"a" b', "0", "0,")),
         *(("a.jsonl", f'\n{bad}\n{{"ID":"1","text":"x"}}\n{{"ID":"2","text":"y\\nz"}}') for bad in ('{"t', "{}", "3")),
     ],
 )
@@ -42,6 +43,25 @@ def test_a_damaged_row_is_the_only_one_that_is_skipped(tmp_path, name, content):
     found, (skipped,) = texts(write(tmp_path / name, content))
     assert [(each.others["ID"], each.text) for each in found] == [("1", "x"), ("2", "y\nz")]
     assert "line 2" in skipped and found[1].source.endswith("line 4")
+
+
+def test_an_unclosed_quote_does_not_swallow_rows(tmp_path):
+    line = error_line(DataError, texts, write(tmp_path / "a.csv", 'ID,Text\n0,w\n1,"x\n2,y\n3,z\n'))
+    assert "line 3: unexpected end of data: " in line and "double the quotes" in line
+
+
+def test_a_row_that_is_not_utf_8_is_skipped_but_a_binary_id_is_kept(tmp_path):
+    pyarrow = pytest.importorskip("pyarrow")
+    parquet = pytest.importorskip("pyarrow.parquet")
+    parquet.write_table(pyarrow.table({"id": [b"\xfe", b"\xff"], "text": [b"caf\xe9", b"tea"]}), tmp_path / "a.parquet")
+    (found,), (skipped,) = texts(tmp_path / "a.parquet")
+    assert (found.text, tables.as_text(found.others["id"])) == ("tea", "\\xff")
+    assert "row 1: b'caf\\xe9' is not UTF-8 text" in skipped
+
+
+def test_a_prompt_that_is_not_utf_8_is_refused():
+    found = text_inputs.read(Request([], ["caf\udce9"], print, print), ["text"])
+    assert "prompt 1 is not UTF-8 text" in error_line(DataError, list, found)
 
 
 def test_a_table_that_breaks_off_is_an_error(tmp_path):
