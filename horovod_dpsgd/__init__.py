@@ -10,10 +10,9 @@ Needs torch and numpy, and MPI only for jobs that mpirun starts; Horovod is neit
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING, cast
 
-from horovod_dpsgd import lazily, moved
+from horovod_dpsgd import lazily
 from horovod_dpsgd.system import login, processes, ucx
 
 if TYPE_CHECKING:
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
 
 __version__ = "0.13.0"
 __all__ = ["DecentralizedOptimizer", "Topology", "init", "local_rank", "local_size", "rank", "size"]
-sys.meta_path.insert(0, moved.OldNames())
 __getattr__ = lazily.importer(__name__, {"DecentralizedOptimizer": "script.optimizer", "Topology": "topology"})
 
 

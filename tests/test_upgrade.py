@@ -1,10 +1,13 @@
-"""A state of a newer format is refused wherever it is loaded. tests/released/ has the states of earlier formats."""
+"""Earlier pickles load, and a newer format is refused. tests/released/ has the states of earlier formats."""
 
+import pickle
 from contextlib import closing
 
 import pytest
 import torch
 from conftest import error_line
+from torch import distributed
+from torch.nn.parallel import DistributedDataParallel
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd import upgrade
@@ -51,3 +54,34 @@ def test_the_given_state_is_not_modified():
     old = {"rescaling": {"signal": {"pending": [torch.ones(2, 3)]}}, "outer": {}, "data_positions": {"width": 8}}
     before = repr(old)
     assert repr(upgrade.algorithm_state(old)) != before == repr(old)
+
+
+def loaded_by_another_name(thing, name: str, old_name: str):
+    """Return a copy of `thing` from a pickle that has `old_name` in place of `name`. Both are "MODULE NAME"."""
+    new, old = (each.replace(" ", "\n").encode() for each in (name, old_name))
+    stored = pickle.dumps(thing, protocol=2)  # as torch.save writes it
+    assert new in stored
+    return pickle.loads(stored.replace(new, old))
+
+
+@pytest.mark.parametrize("module", ["optimizer", "wrapper"])
+def test_an_optimizer_that_was_saved_whole_loads(optimizer, module):
+    optimizer.param_groups[0]["lr"] = 0.25
+    loaded = loaded_by_another_name(
+        optimizer, "horovod_dpsgd.script.wrapper _itself", f"horovod_dpsgd.{module} _itself"
+    )
+    assert type(loaded) is torch.optim.SGD
+    assert loaded.param_groups[0]["lr"] == 0.25
+
+
+def test_a_ddp_model_that_was_saved_whole_loads():
+    distributed.init_process_group("gloo", store=distributed.HashStore(), rank=0, world_size=1)
+    try:
+        model = DistributedDataParallel(torch.nn.Linear(1, 1))
+        loaded = loaded_by_another_name(
+            model, "torch.nn.parallel.distributed DistributedDataParallel", "horovod_dpsgd.ddp Unsynchronized"
+        )
+        assert type(loaded) is DistributedDataParallel
+        assert loaded(torch.ones(1)) == model(torch.ones(1))
+    finally:
+        distributed.destroy_process_group()

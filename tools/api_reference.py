@@ -52,10 +52,14 @@ class Entry:
         return cls(name, path, node, listed)
 
     def functions(self) -> dict[str, ast.FunctionDef]:
-        """Return all methods of a class, or all functions of a module, by name."""
+        """Return by name all methods of a class, or the functions that a module defines or imports from the package."""
         if isinstance(self.node, ast.FunctionDef):
             return {}
-        return {node.name: node for node in self.node.body if isinstance(node, ast.FunctionDef)}
+        nodes: list[ast.AST] = list(self.node.body)
+        for node in self.node.body:
+            if isinstance(node, ast.ImportFrom) and node.module and node.module.startswith("horovod_dpsgd."):
+                nodes += [find_definition(node.module, alias.name)[1] for alias in node.names]
+        return {node.name: node for node in nodes if isinstance(node, ast.FunctionDef)}
 
     def members(self) -> list[ast.FunctionDef]:
         """Return those that the page shows. Raises KeyError if a listed one does not exist."""

@@ -133,9 +133,6 @@ class ADPSGD(Decentralized):
         return total // max(1, len(partners))
 
 
-ElasticADPSGD = ADPSGD  # its released name in elastic jobs
-
-
 def initiates(rank: int, partner: int, round_: int) -> bool:
     """Return whether `rank` starts the average with `partner` in this round. The two learners alternate."""
     return (rank < partner) == ((rank + partner + round_) % 2 == 0)

@@ -353,12 +353,6 @@ class Decentralized(Adaptable):
         self._disconnect()
         self.masters.write_back(updated=False)
 
-    def catch_up(self) -> int:
-        """Return 0: these learners miss no steps. Released versions have this name and `join`; nothing calls them."""
-        return 0
-
-    join = catch_up
-
 
 def scaled_limit(learners: int) -> float:
     """Return the factor of `scale_clipping`: by how much a learner's noise exceeds that of the mean gradient."""

@@ -5,7 +5,7 @@ from horovod_dpsgd.gossip.choice import codec_class, create
 from horovod_dpsgd.gossip.exchange import Exchange
 from horovod_dpsgd.gossip.transports.all_reduce import AllReduceExchange
 from horovod_dpsgd.gossip.transports.hierarchical import NodeExchange
-from horovod_dpsgd.gossip.transports.host_memory import HostMemoryExchange, MainMemoryExchange, NeighbourExchange
+from horovod_dpsgd.gossip.transports.host_memory import HostMemoryExchange
 from horovod_dpsgd.gossip.transports.partners import PartnerExchange
 from horovod_dpsgd.gossip.transports.window import Window
 
@@ -13,8 +13,6 @@ __all__ = [
     "AllReduceExchange",
     "Exchange",
     "HostMemoryExchange",
-    "MainMemoryExchange",
-    "NeighbourExchange",
     "NodeExchange",
     "PairAveraging",
     "PartnerExchange",

@@ -32,11 +32,7 @@ from horovod_dpsgd.terminal.installed import check_extra
 
 PROGRAM = "python -m horovod_dpsgd.headroom"
 INTERRUPTED = 130
-TRAINING_LOOP = {
-    "horovod_dpsgd.training.main",
-    "horovod_dpsgd.training.startup.cli.main",
-    "horovod_dpsgd.training.cli.main",  # its released name
-}
+TRAINING_LOOP = {"horovod_dpsgd.training.main", "horovod_dpsgd.training.startup.cli.main"}
 QUICK = {"seeds": 1, "factor": 4.0, "rungs": 3}
 
 

@@ -103,11 +103,7 @@ def give(search: Search) -> None:
         "speed": seen.speed,
         "steps_a_second": {algo: _speeds(search, algo) for algo in ALGORITHMS},
         "algorithms": {algo: _every_run(search, algo) for algo in ALGORITHMS},
-        "verdict": paragraph,
     }
-    if not runs.has_recipe:  # for backward compatibility, two keys have another format for such scripts
-        rungs = {algo: [r | {"rate": r["value"]} for r in values["algorithms"][algo]["rungs"]] for algo in ALGORITHMS}
-        values |= {"verdict": verdict, "algorithms": rungs}
     file = values.pop("output") / HEADROOM
     write_json(file, values)
     show("\n\n".join([f"\n{_table(search)}", textwrap.fill(paragraph, 100), *runs.remarks(), f"Written: {file}"]))

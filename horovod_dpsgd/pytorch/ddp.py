@@ -57,11 +57,6 @@ class Unsynchronized(DistributedDataParallel):
         state = self.__getstate__() | {"require_forward_param_sync": False}  # one rank alone may evaluate it
         return object.__new__, (self.original,), {key: value for key, value in state.items() if key not in CALLBACKS}
 
-    def __setstate__(self, state: dict[str, Any]) -> None:
-        """Load a pickle of a released version, which names this class."""
-        cast("Any", self).__class__ = self.original
-        self.__setstate__(state)
-
 
 class InSubgroup(Unsynchronized):
     """DDP whose buckets are all-reduced in a subgroup, in the passes for which `may_reduce` allows it.

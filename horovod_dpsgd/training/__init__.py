@@ -5,9 +5,9 @@ from typing import TYPE_CHECKING
 from horovod_dpsgd import lazily
 
 if TYPE_CHECKING:
+    from horovod_dpsgd.training import checkpoint
     from horovod_dpsgd.training.config.recipe import Recipe
     from horovod_dpsgd.training.startup.cli import main
-    from horovod_dpsgd.training.storage.checkpoints import checkpoint
     from horovod_dpsgd.training.task import Batch, Order, Score, Task
 
 __all__ = ["Batch", "Order", "Recipe", "Score", "Task", "checkpoint", "main"]
@@ -19,7 +19,7 @@ __getattr__ = lazily.importer(
         "Recipe": "config.recipe",
         "Score": "task",
         "Task": "task",
-        "checkpoint": "storage.checkpoints",
+        "checkpoint": "checkpoint",
         "main": "startup.cli",
     },
 )

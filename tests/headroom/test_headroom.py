@@ -344,7 +344,7 @@ def test_the_limits_of_any_script_are_found_and_found_again(ask):
     script = Script(ssgd=2, dpsgd=8)
     said, written = ask(script)
     assert "0.2 (0.4 fails) 0.8 (1.6 fails)" in said and "50 100" in said and "Try DPSGD if you want a larger" in said
-    assert written["verdict"] == "try" and written["speed"] == 2
+    assert written["advice"] == "try" and written["speed"] == 2
     assert {steps for *_, steps in script.runs} == {100} and {seed for _, _, seed, _ in script.runs} == {0, 1, 2}
     assert len(set(script.runs)) == len(script.runs)
     made = len(script.runs)
@@ -362,9 +362,9 @@ def test_runs_last_no_longer_than_the_script(ask):
     short = Script(ssgd=0.5, dpsgd=1, length=60)
     said, written = ask(short, "--quick")
     assert [steps for *_, steps in short.runs][:3] == [100, 60, 60]
-    assert written["verdict"] == "take" and "it trains, and SSGD does not" in said
+    assert written["advice"] == "take" and "it trains, and SSGD does not" in said
     assert 'SSGD stopped with "Loss is nan, stopping training"' in said
-    assert written["algorithms"]["ssgd"][-1]["gave_up"] == ["Loss is nan, stopping training"]
+    assert written["algorithms"]["ssgd"]["rungs"][-1]["gave_up"] == ["Loss is nan, stopping training"]
 
 
 @pytest.mark.parametrize(
@@ -388,7 +388,7 @@ def test_scripts_that_cannot_be_judged(ask, capsys, tmp_path, script, complaint)
         ("from horovod_dpsgd.training import main as go\ngo()", True),
         ("from horovod_dpsgd import training\ntraining.main()", True),
         ("from horovod_dpsgd.training import *\nmain()", True),
-        ("import horovod_dpsgd.training.cli\nhorovod_dpsgd.training.cli.main()", True),
+        ("import horovod_dpsgd.training\nhorovod_dpsgd.training.main()", True),
         ("from horovod_dpsgd.training.startup import cli\ncli.main()", True),
         ("import horovod_dpsgd.training as loop\nloop.main()", True),
         ('"""Unlike horovod_dpsgd.training.main()."""\nmain()', False),

@@ -133,9 +133,9 @@ def test_one_learner_says_it(mpirun, words):
 
 def test_every_option_of_gossip_is_that_of_the_exchange_that_is_timed():
     for topology, compression, kind, name in (
-        ("matching", "none", gossip.MainMemoryExchange, "gossip exchange"),
-        ("ring", "none", gossip.MainMemoryExchange, "gossip exchange (ring)"),
-        ("matching", "bfloat16", gossip.MainMemoryExchange, "gossip exchange (matching, bfloat16)"),
+        ("matching", "none", gossip.HostMemoryExchange, "gossip exchange"),
+        ("ring", "none", gossip.HostMemoryExchange, "gossip exchange (ring)"),
+        ("matching", "bfloat16", gossip.HostMemoryExchange, "gossip exchange (matching, bfloat16)"),
         ("hierarchical", "none", gossip.NodeExchange, "gossip exchange (hierarchical)"),
     ):
         made = methods.make_exchange(connecting.connect(), torch.ones(1024), topology, compression)

@@ -1,4 +1,4 @@
-"""The command `python -m benchmarks.reliability`, with jobs replaced by a function."""
+"""The command `python -m tests.reliability`, with jobs replaced by a function."""
 
 import json
 import sys

@@ -1,7 +1,7 @@
 """Every fault ends the whole job. The output names the learner, and the last checkpoint stays intact.
 
 tests/reliability defines the faults and injects them. Each job has its own /dev/shm and its own folder for
-temporary files, so that the tests find what it leaves behind. `python -m benchmarks.reliability` measures how soon
+temporary files, so that the tests find what it leaves behind. `python -m tests.reliability` measures how soon
 jobs end.
 """
 
@@ -77,7 +77,7 @@ def test_under_horovodrun(loaded_python, tmp_path, name):
 
 @pytest.mark.parametrize("algo", ["dpsgd", slow("adpsgd")])
 def test_many_learners_on_few_cores_neither_stall_nor_grow(mpirun, tmp_path, algo, soak):
-    """A short form of `python -m benchmarks.reliability --only soak`."""
+    """A short form of `python -m tests.reliability --only soak`."""
     options = ["--minutes", 2 if soak else 0.05, "--delay", 0.01, "--algo", algo]
     learners = 16 if soak else 6
     mpirun(learners, SOAK, *options, "--output", tmp_path / "soak.json")

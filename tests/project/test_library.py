@@ -7,15 +7,12 @@ import subprocess
 import sys
 import zipfile
 from importlib import import_module
-from importlib.util import find_spec
 from pathlib import Path
 
-import pytest
 from conftest import HUNG, REPOSITORY, environment, run
 
 import horovod_dpsgd
-from horovod_dpsgd import __version__
-from horovod_dpsgd.moved import NEW_NAMES
+from horovod_dpsgd import __version__, training
 
 
 def python(code: str) -> subprocess.CompletedProcess[str]:
@@ -48,50 +45,8 @@ def test_public_names_are_there():
     assert not hasattr(horovod_dpsgd, "nothing")
 
 
-def test_modules_that_have_moved_keep_their_released_names():
-    lines = (REPOSITORY / "tests/support/released_modules.txt").read_text().splitlines()[2:]
-    released = {module: names for module, *names in map(str.split, lines)}
-    for module, names in (dict.fromkeys(NEW_NAMES, ()) | released).items():
-        try:
-            found = import_module(module)
-        except ModuleNotFoundError as error:  # CI also runs this without the extras
-            if not error.name.startswith(("horovod_dpsgd", "benchmarks")):
-                continue
-            raise
-        assert not [name for name in names if not hasattr(found, name)], f"{module} has lost these names"
-        assert found.__name__ != module, "the module itself, and not a second copy"
-
-
-@pytest.mark.parametrize("module", ["two_hosts", "stacked.summary", "data_layouts"])
-def test_commands_that_have_moved_run_by_their_released_names(loaded_python, module):
-    if module != "two_hosts":
-        pytest.importorskip("torchvision")
-    old = run([loaded_python, "-m", f"benchmarks.{module}", "--help"], HUNG, 0)
-    new = run([loaded_python, "-m", f"benchmarks.measurements.{module}", "--help"], HUNG, 0)
-    assert old.stdout.startswith("usage:") and old.stdout.partition("\n\n")[2] == new.stdout.partition("\n\n")[2]
-
-
-def test_a_package_that_has_moved_has_only_its_own_modules():
-    assert import_module("benchmarks.harness.mpi") is import_module("benchmarks.measurements.harness.mpi")
-    assert find_spec("benchmarks.harness.absent") is None
-
-
-@pytest.mark.parametrize("is_a_fork_of_ours", [False, True])
-def test_a_users_own_benchmarks_are_not_redirected(loaded_python, tmp_path, is_a_fork_of_ours):
-    own = tmp_path / "benchmarks"
-    if is_a_fork_of_ours:
-        shutil.copytree(REPOSITORY / "benchmarks", own)
-    (own / "timing").mkdir(parents=True, exist_ok=True)
-    for name in ("__init__", "speed", "timing/loops"):
-        (own / f"{name}.py").write_text("IS_MINE = True")
-    (tmp_path / "script.py").write_text(
-        "import importlib.util, horovod_dpsgd, benchmarks.speed\n"
-        "from horovod_dpsgd.diagnostics import landscape, planes\n"  # they are in our benchmarks now
-        "import benchmarks.timing.loops\n"
-        "assert benchmarks.speed.IS_MINE and benchmarks.timing.loops.IS_MINE and landscape is planes\n"
-        f"assert bool(importlib.util.find_spec('benchmarks.cache')) == {is_a_fork_of_ours}"
-    )
-    run([loaded_python, str(tmp_path / "script.py")], HUNG, 0, env={"TESTS_REIMPORT": "1"})
+def test_the_module_of_checkpoints_is_imported_when_it_is_first_used():
+    assert training.__getattr__("checkpoint") is import_module("horovod_dpsgd.training.checkpoint")
 
 
 def build(kind: str, source: Path) -> None:
@@ -124,7 +79,6 @@ def test_a_wheel_has_all_files_and_leaves_pytorch_and_python_as_they_are(tmp_pat
     files = {str(file.relative_to(source)) for file in (source / "horovod_dpsgd").rglob("*.*")}
     assert files | {"horovod_dpsgd/py.typed", "horovod_dpsgd/programs/benchmarks/cv/recipes/mnist.yaml"} <= names
     assert all(name.startswith("horovod_dpsgd") for name in names)
-    assert "horovod_dpsgd/programs/benchmarks/paper/landscape/hessian.py" in names, "an old name leads there"
     assert metadata.endswith("*Figure in `results/a.png`: Loss* A\n`page` [PyTorch](https://pytorch.org) `d[0](e)`\n")
     assert "Provides-Extra: horovod\n" in metadata
     limits = re.findall(r"^Requires-(?:Python: |Dist: torch).*", metadata, re.MULTILINE)

@@ -1,8 +1,8 @@
 """Inject every fault into a training job, run the gossip layer for long with random delays, and write tables.
 
-    python -m benchmarks.reliability                        # faults, then two soak tests of 20 minutes
-    python -m benchmarks.reliability --only faults
-    python -m benchmarks.reliability --only soak --minutes 5
+    python -m tests.reliability                        # faults, then two soak tests of 20 minutes
+    python -m tests.reliability --only faults
+    python -m tests.reliability --only soak --minutes 5
 
 Tables go to results/reliability, or to --results. The parts can be run separately, as each writes its own file. The
 exit status is 1 if a soak test failed, for example by a stall or a memory leak.
@@ -27,7 +27,8 @@ from horovod_dpsgd.system.launching import environment
 from horovod_dpsgd.terminal.command_line import OneLineParser
 from horovod_dpsgd.training.startup.versions import versions
 from horovod_dpsgd.training.storage.run_log import git_revision
-from reliability import faults
+
+from . import faults
 
 SOAK = "tests/reliability/soak.py"
 SOAKED = (("dpsgd", "matching"), ("adpsgd", "matching"))
@@ -47,7 +48,7 @@ SOAK_HEADER = (
 
 
 def main() -> None:
-    p = OneLineParser("python -m benchmarks.reliability", description=__doc__)
+    p = OneLineParser("python -m tests.reliability", description=__doc__)
     p.add_argument("--only", choices=["faults", "soak"])
     p.add_argument(
         "--minutes", type=float, default=20.0, help="of the soak test of each algorithm (default: %(default)s)"
@@ -125,7 +126,7 @@ def _soak_row(numbers: dict) -> list[str]:
 
 
 def _write(file: Path, text: str) -> None:
-    command = shlex.join(["python", "-m", "benchmarks.reliability", *sys.argv[1:]])
+    command = shlex.join(["python", "-m", "tests.reliability", *sys.argv[1:]])
     packages = ", ".join(f"{name} {version}" for name, version in versions().items())
     on = f"{machine.in_words()}. {time.strftime('%Y-%m-%d')}. Code: {git_revision()}."
     about = f"Command: `{command}`\n{on}\nVersions: {packages}."

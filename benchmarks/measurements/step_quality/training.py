@@ -55,9 +55,6 @@ class RunSettings:
     pairs: str = topology.Matching.name
 
 
-Run = RunSettings  # its released name
-
-
 def make_settings(run: RunSettings) -> Settings:
     """Return a method's settings. DiLoCo's period gives it the traffic of `compression=64`, assuming 8-bit weights."""
     if run.method in ("ddp", "ddp-damped"):

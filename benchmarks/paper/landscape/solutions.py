@@ -72,9 +72,6 @@ class TrainedRun:
         return manifests
 
 
-Run = TrainedRun  # its released name
-
-
 class Landscape:
     """The loss on training samples, as a function of the weights, and the runs of its task and model.
 

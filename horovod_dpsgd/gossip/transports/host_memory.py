@@ -180,6 +180,3 @@ class HostMemoryExchange(PartnerExchange):
 
     def _stalled_on_node(self, k: int) -> str:
         return f"{self._here()}: the last weights from learner {k} are of step {self.window.counters(k)[PUBLISHED]}"
-
-
-MainMemoryExchange = NeighbourExchange = PeerExchange = HostMemoryExchange  # the released names

@@ -104,6 +104,3 @@ class UnevenInputs:
             self._announced[rank] = steps
             if has_joined:
                 self._joined[rank] = steps
-
-
-Joining = UnevenInputs  # its released name

@@ -330,9 +330,14 @@ def _mean_of_shards(manifest: Manifest) -> dict[str, torch.Tensor]:
 
 
 def read(manifest: Manifest, rank: int, with_base: bool = True) -> dict[str, Any]:
-    """Return a learner's state in a checkpoint, without running code from the file.
+    """Return a rank's whole state in a checkpoint, without running code from the file.
 
     Raises DataError if the file holds more than tensors, numbers and text.
+
+    Args:
+        manifest: The checkpoint, as `newest` returns it.
+        rank: The rank that has saved the state.
+        with_base: Whether to add LoRA's frozen base to the model, if the run has saved it.
     """
     state = _read_file(manifest.folder / file_name(rank))
     state = learner_tensors.restore(state, lambda first: _read_file(manifest.folder / file_name(first), mmap=True))

@@ -13,7 +13,7 @@ from ordinary.common import RATE, learners, train, warnings, wrap
 from torch import nn
 
 import horovod_dpsgd as dpsgd
-from horovod_dpsgd.script.step.uneven_inputs import Joining
+from horovod_dpsgd.script.step.uneven_inputs import UnevenInputs
 from tests.support import problems
 
 
@@ -42,7 +42,7 @@ def check_an_optimizer_that_erases_averages_is_refused() -> None:
     for options, has_closure in (({}, False), ({"mix_after_update": True}, False), ({}, True)):
         for is_lazy in (False, True):
             model = nn.Linear(4, 2, bias=False)
-            with warnings() as lines, patch.object(Joining, "refuse") as refuse:
+            with warnings() as lines, patch.object(UnevenInputs, "refuse") as refuse:
                 optimizer = dpsgd.DecentralizedOptimizer(Descent(model.parameters(), is_lazy), model, "ring", **options)
                 for _ in range(64 if has_closure else 48):  # the weights then oscillate, which hides it for a while
                     if not has_closure:
@@ -77,7 +77,7 @@ def check_a_closure_gets_its_gradient_at_the_averaged_weights() -> None:
         (4 * (model(torch.eye(4)) - learners.rank).square().sum()).backward()
 
     model, seen = nn.Linear(4, 2, bias=False), []
-    with patch.object(Joining, "refuse") as refuse:
+    with patch.object(UnevenInputs, "refuse") as refuse:
         optimizer = dpsgd.DecentralizedOptimizer(Descent(model.parameters(), is_lazy=False), model, "ring")
         for _ in range(48):
             before = model.weight.detach().clone()
@@ -111,7 +111,7 @@ class Pulling(torch.optim.Optimizer):
 def check_an_optimizer_that_pulls_to_its_state_is_refused() -> None:
     for settings in ((1, 0.1, False), (5, 0.5, True)):
         model = nn.Linear(4, 2, bias=False)
-        with patch.object(Joining, "refuse") as refuse:
+        with patch.object(UnevenInputs, "refuse") as refuse:
             optimizer = dpsgd.DecentralizedOptimizer(Pulling(model.parameters(), *settings), model, "ring")
             for _ in range(64):
                 pull_apart(model)
@@ -122,7 +122,7 @@ def check_an_optimizer_that_pulls_to_its_state_is_refused() -> None:
 
 
 def check_a_refusal_reaches_all_learners() -> None:
-    joining = Joining(learners, list)
+    joining = UnevenInputs(learners, list)
     with pytest.raises(ValueError, match="the reason"):
         joining.refuse("the reason") if learners.rank == 1 else learners.wait_for(joining.answer_peers, str)
     joining.close()

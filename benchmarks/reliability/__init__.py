@@ -1,1 +1,0 @@
-"""Commands that start the tests of reliability, which are in tests/reliability."""
