@@ -17,16 +17,6 @@ import numpy as np
 DRAWN_AT_ONCE = 64  # steps' permutations, or partners
 
 
-class _Shares:
-    """Provides `topology.shares`, the released name of `shares_of(topology)`.
-
-    Unlike a property, it lets a subclass assign its own attribute of that name. So the library must not read it.
-    """
-
-    def __get__(self, topology: Topology | None, _owner: type) -> int:
-        return 1 if topology is None else shares_of(topology)
-
-
 class Topology(ABC):
     """The base class of topologies, which decide which learners average their weights in each step.
 
@@ -42,7 +32,6 @@ class Topology(ABC):
     relabelled = False  # whether T_t is one fixed matrix whose learners are permuted at random
     local_steps = 1  # steps per exchange
     summed = False  # whether sums of weights are sent, which must not be rounded
-    shares = _Shares()
 
     def __init__(self, size: int, seed: int = 0) -> None:
         if size < 1:

@@ -194,12 +194,9 @@ def test_a_random_topology_permutes_the_learners_of_one_matrix(name, n):
         np.testing.assert_array_equal(unpermuted(t), unpermuted(0))
 
 
-def test_shares_can_be_read_and_a_subclass_may_use_the_name():
+def test_only_a_compressed_hierarchy_has_several_shares():
     quarters = create("hierarchical", 4, node_of=(0, 0, 1, 1)).compressed(4)
-    assert (create("ring", 4).shares, quarters.shares, Lazy(quarters, 2).shares) == (1, 4, 4)
-    quarters.shares = [0.75, 0.25]
-    assert quarters.shares == [0.75, 0.25]
-    assert topology.shares_of(quarters) == 4
+    assert list(map(topology.shares_of, [create("ring", 4), quarters, Lazy(quarters, 2)])) == [1, 4, 4]
 
 
 @settings(max_examples=150, deadline=None, derandomize=True)

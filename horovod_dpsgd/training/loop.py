@@ -83,7 +83,7 @@ class Trainer:
         with coordinator.running():
             state.begin()
             state.log.say(messages.plan(state, coordinator))
-            if state.step == 0 and self._evaluates_at_start:
+            if state.step == 0 and self.task.evaluates_at_start:
                 self._evaluate_initial_model()
             for interval in coordinator.intervals():
                 for step, batch in interval:
@@ -139,11 +139,6 @@ class Trainer:
                 self._has_advised = True
 
     @property
-    def _evaluates_at_start(self) -> bool:
-        wanted = self.task.evaluates_at_start
-        return not callable(wanted) and bool(wanted)  # a task may have a method of this name
-
-    @property
     def _compared_part(self) -> str:
         """The samples on which all models of a run are compared. Only its result needs the whole held-out set."""
         return "interim" if self.task.interim_samples else "heldout"
@@ -175,7 +170,7 @@ class Trainer:
                 self.coordinator.keep_final_mean()
         self.coordinator.log_metrics(heldout.metrics())
         # The summary reports the final evaluation, but only `compared` is of the same samples as the initial one
-        if not is_final or (self._evaluates_at_start and compared is not heldout):
+        if not is_final or (self.task.evaluates_at_start and compared is not heldout):
             state.log.say(messages.evaluation(state, compared, is_best))
         return heldout
 

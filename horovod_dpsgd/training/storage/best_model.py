@@ -63,7 +63,7 @@ def _ranking(record: Record) -> tuple[float, ...]:
 def record_of(step: int, heldout: Heldout, task: Task) -> Record:
     record = Record(step=step, loss=heldout.loss, error_percent=heldout.error_percent)
     name = task.best_by
-    if isinstance(name, str) and name != "loss":  # a task may use this attribute for something else
+    if name != "loss":
         figures = heldout.figures(task)
         if name in figures:
             record["chosen_by"] = {name: figures[name]}
