@@ -5,6 +5,7 @@ names `origin` in it. States store their format from 13 on. One without it takes
 """
 
 import re
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -13,14 +14,22 @@ from torch import Tensor
 from horovod_dpsgd.formats import FORMAT, check_known
 
 DECENTRALIZED = "decentralized"  # the key of DPSGD's own state in a PyTorch state dict
+OF_FIXED_GROUP = "of_fixed_group"  # the key that marks a fixed group's file of `checkpointing()`
 
 State = dict[str, Any]
 
 
 def checkpoint(state: State, origin: str) -> State:
-    """Upgrade the contents of a file of `checkpointing()`."""
-    before_format_4: State = {"on_gpu": [[] for _ in state["registered"]], "registered_classes": [], "job": None}
-    return before_format_4 | state | {"optimizer": optimizer_state(state["optimizer"], origin)}
+    """Upgrade the contents of a file of `checkpointing()`. Any other dictionary only gains entries."""
+    optimizer = optimizer_state(state.get("optimizer", {}), origin)
+    state = {"registered_classes": [], "job": None} | state | {"optimizer": optimizer}
+    if "on_gpu" not in state:  # up to format 3, which also stored None for a data set, a sampler or a loader
+        no_position: State = {"entries": {}, "at_start": {}}
+        state["registered"] = [no_position if each is None else each for each in state.get("registered", ())]
+        state["on_gpu"] = [[] for _ in state["registered"]]
+    if "run" not in optimizer.get(DECENTRALIZED, {}).get("progress", {}):  # up to format 25 only elastic jobs had one
+        state[OF_FIXED_GROUP] = True
+    return state
 
 
 def optimizer_state(state: State, origin: str = "the optimizer's state") -> State:
@@ -39,8 +48,13 @@ def algorithm_state(state: State, origin: str = "the algorithm's state") -> Stat
     return state | {"format": FORMAT}
 
 
+def earlier_fingerprints(state: State) -> list[Callable[[Tensor], int]]:
+    """Return the functions, beside today's, that may have made the fingerprints in an upgraded algorithm's state."""
+    return [summed_fingerprint] if state.get("summed_fingerprints") else []
+
+
 def summed_fingerprint(tensor: Tensor) -> int:
-    """Return the fingerprint that a state with the option `summed_fingerprints` may have for a tensor."""
+    """Return the fingerprint that a tensor had up to format 5."""
     words = tensor.detach().cpu().view(getattr(torch, f"int{8 * tensor.itemsize}"))
     return int(words.sum(dtype=torch.promote_types(words.dtype, torch.int32)))
 
@@ -94,8 +108,8 @@ def _to_10(state: State) -> State:
 def _to_26(state: State) -> State:
     if "saved_by" in state:
         state = state | {"options": _options_in(state), "rates_may_differ": True}
-    state = _without_codes(state)
-    state |= {key: _without_codes(value) for key, value in state.items() if key.startswith("share ")}  # of one rank
+    state = _codec_to_26(state)
+    state |= {key: _codec_to_26(value) for key, value in state.items() if key.startswith("share ")}  # of one rank
     if "rescaling" in state:
         rescaling = dict(state["rescaling"])
         matrices = rescaling.pop("sharp_directions", {"matrices": []})["matrices"]
@@ -115,9 +129,12 @@ def _options_in(state: State) -> State:
     return options if may_compress else options | {"compression": "none"}
 
 
-def _without_codes(state: State) -> State:
+def _codec_to_26(state: State) -> State:
     """Leave out a message of `compression=N` that was in flight. All partners then send a new one."""
-    return {key: value for key, value in state.items() if key != "published" or "scales" not in state}
+    if "scales" not in state:
+        return state
+    kept = {key: value for key, value in state.items() if key != "published"}
+    return {"distances": []} | kept  # formats up to 20 lack them
 
 
 # By the format that each step leads to. The others only added entries that are optional today, or no longer read

@@ -113,7 +113,7 @@ class Choice:
         """Return the options with which to continue from a saved state.
 
         Args:
-            stored: Its `record`. Options that an earlier release has not recorded are missing.
+            stored: Its `record`, which may lack options.
         """
         options = self.current._replace(**{key: stored[key] for key in Options._fields if key in stored})
         if has_as_many_ranks:  # no learner may span hosts

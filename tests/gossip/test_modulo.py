@@ -11,7 +11,7 @@ from conftest import slow
 from support.coded_learners import SHAPES, AdamQuadratics, Job, Quadratics
 from torch import nn
 
-from horovod_dpsgd import topology
+from horovod_dpsgd import topology, upgrade
 from horovod_dpsgd.gossip.codecs.codec import HEADER_BYTES
 from horovod_dpsgd.gossip.codecs.modulo import ModuloCodec
 from horovod_dpsgd.parameters import FlatParameters
@@ -101,7 +101,8 @@ def test_a_state_of_another_compression_gives_grids_that_fit_at_once(dropped):
     other.weights = job.weights
     other.start()
     for codec, saved in zip(other.codecs, job.codecs, strict=True):
-        codec.load_state_dict({key: value for key, value in saved.state_dict().items() if key not in dropped})
+        state = {key: value for key, value in saved.state_dict().items() if key not in dropped}
+        codec.load_state_dict(upgrade.algorithm_state(state | {"format": 20}) if dropped else state)
     assert other.useful_part() > 0.6
 
 

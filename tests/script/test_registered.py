@@ -6,6 +6,7 @@ import torch
 from support.epochs import Learner
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from horovod_dpsgd import upgrade
 from horovod_dpsgd.job.elastic.state import pack, unpack
 from horovod_dpsgd.script.state.registered import DataState
 
@@ -68,7 +69,8 @@ def test_a_state_need_not_be_a_dictionary():
     first.stage = 2
     hand_over(*states)
     assert second.stage == 2
-    states[1].load_state_dict(None)  # what earlier versions have saved
+    (of_format_3,) = upgrade.checkpoint({"registered": [None]}, "a.pt")["registered"]
+    states[1].load_state_dict(of_format_3)
     assert second.stage == 2
 
 

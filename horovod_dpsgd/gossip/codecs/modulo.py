@@ -329,14 +329,14 @@ class ModuloCodec(Codec):
         self._scales.copy_(state["scales"])
         if "movement" in state:
             self._movement.load_state_dict(state)
-        else:
+        else:  # a learner that joins gets the grids of another, but not its movement
             self._movement.assume(growth=0, usual=USUAL_MOVEMENT * grids.measured_squares(self._scales))
         if self.observed_updates:
             self._extrapolation.past = copy_past(state.get("extrapolation", {}), self._scales.device)
 
     def _distances_in(self, state: dict[str, Any]) -> list[float]:
-        """Return a state's distance of each tensor, or else that of its typical chunk for all."""
-        distances: list[float] = state.get("distances", [])
+        """Return each tensor's distance in a state, or that of its typical chunk for all if its tensors are others."""
+        distances: list[float] = state["distances"]
         if len(distances) == len(self._sizes):
             return distances
         return [float(grids.measured_squares(state["scales"]).median().sqrt())] * len(self._sizes)

@@ -27,7 +27,7 @@ from horovod_dpsgd.pytorch.state import with_versions
 from horovod_dpsgd.script import schedule_free
 from horovod_dpsgd.script.checkpoints.disks import GroupFolder
 from horovod_dpsgd.script.checkpoints.folder import CheckpointFolder
-from horovod_dpsgd.script.checkpoints.listing import OF_FIXED_GROUP, PERMANENT, STOPPED_EARLY, TEMPORARY
+from horovod_dpsgd.script.checkpoints.listing import PERMANENT, STOPPED_EARLY, TEMPORARY
 from horovod_dpsgd.script.checkpoints.same_run import SameRun
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.script.state.state_sync import DECENTRALIZED
@@ -386,7 +386,7 @@ class Checkpoint:
         model = getattr(self._run.replica, "sharded_model", self._run.algorithm.model)
         about = {"step": self._run.step, "model": with_versions(optimizer[DECENTRALIZED]["model"], model)}
         about |= self._final_labels
-        about |= {OF_FIXED_GROUP: True} if self._group else {}
+        about |= {upgrade.OF_FIXED_GROUP: True} if self._group else {}
         about |= {TEMPORARY: True} if self._is_temporary else {}
         return about | state | {"registered_classes": self._registered_classes()}
 

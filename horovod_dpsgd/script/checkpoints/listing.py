@@ -22,7 +22,6 @@ UNREADABLE = (OSError, *MALFORMED)  # what torch.load raises
 TEMPORARY = "temporary"  # the default clock has asked for it: see `retention`
 STOPPED_EARLY = "stopped_early"  # the script has left its `epochs()` or `intervals()` before their end
 PERMANENT = "permanent"  # the script has ended with it, and may have stopped early
-OF_FIXED_GROUP = "of_fixed_group"
 
 
 class Label(NamedTuple):
@@ -44,16 +43,16 @@ class Label(NamedTuple):
     @classmethod
     def of(cls, state: dict[str, Any], origin: str) -> Label:
         """Return the label of a file's contents. Raises DataError if their format is newer."""
-        optimizer = upgrade.optimizer_state(state.get("optimizer", {}), origin)
-        progress = optimizer.get(upgrade.DECENTRALIZED, {}).get("progress", {})
+        state = upgrade.checkpoint(state, origin)
+        progress = state["optimizer"].get(upgrade.DECENTRALIZED, {}).get("progress", {})
         return cls(
             step=state.get("step", 0),
-            job=state.get("job"),
+            job=state["job"],
             run=str(progress.get("run", "")),
             rewinds=tuple(progress.get("rewinds", ())),
             is_temporary=TEMPORARY in state,
             is_permanent=PERMANENT in state or STOPPED_EARLY in state,
-            is_of_fixed_group=OF_FIXED_GROUP in state or "run" not in progress,  # up to format 25 they named no run
+            is_of_fixed_group=upgrade.OF_FIXED_GROUP in state,
         )
 
 

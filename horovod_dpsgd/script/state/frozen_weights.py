@@ -14,7 +14,7 @@ from horovod_dpsgd.algorithms.moving import INTEGER_DTYPES, fingerprint
 from horovod_dpsgd.pytorch.state import own_names, with_metadata
 from horovod_dpsgd.pytorch.tensors import is_wrapper, unwrapped
 from horovod_dpsgd.script.warnings import listed, log
-from horovod_dpsgd.upgrade import summed_fingerprint
+from horovod_dpsgd.upgrade import earlier_fingerprints
 
 LARGE = 4096  # numbers: fewer are not worth leaving out
 
@@ -124,7 +124,7 @@ class SavedWeights:
 
 def fingerprint_functions(saved: dict[str, Any]) -> list[Callable[[Tensor], int]]:
     """Return the functions that may have made the fingerprints in a loaded state."""
-    return [fingerprint, summed_fingerprint] if saved.get("summed_fingerprints") else [fingerprint]
+    return [fingerprint, *earlier_fingerprints(saved)]
 
 
 def is_plain(t: Tensor) -> bool:

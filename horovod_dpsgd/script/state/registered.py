@@ -63,18 +63,12 @@ class DataState:
         entries = {key: value for key, value in self._entries().items() if key in shared}
         return {"entries": entries, "at_start": self._at_start}
 
-    def load_state_dict(self, state: dict[str, Any] | None) -> None:
-        """Restore the saved state.
-
-        Args:
-            state: None in the checkpoints of earlier versions.
-        """
+    def load_state_dict(self, state: dict[str, Any]) -> None:
         shared = {}
-        if state:
-            for key, value in state["entries"].items():
-                # An entry that differed from the beginning, such as a rank, belongs to the sender alone
-                if state["at_start"].get(key) == self._at_start.get(key):
-                    shared[key] = value
+        for key, value in state["entries"].items():
+            # An entry that differed from the beginning, such as a rank, belongs to the sender alone
+            if state["at_start"].get(key) == self._at_start.get(key):
+                shared[key] = value
 
         own = self._entries()
         if None in shared:  # the state is not a dictionary
