@@ -3,25 +3,10 @@
 import re
 from pathlib import Path
 
-from benchmarks.paper import (
-    asr,
-    cv,
-    first_comparison,
-    landscapes,
-    mixing,
-    mnist,
-    nlp,
-    pretrained,
-    quality,
-    rescaling,
-    runtime,
-    slow_links,
-)
+from benchmarks.paper import asr, cv, first_comparison, landscapes, mixing, mnist, nlp, pretrained, runtime
 from benchmarks.paper.experiment import Experiment
 
-SUBJECTS = (
-    first_comparison, cv, asr, nlp, landscapes, mixing, runtime, slow_links, pretrained, rescaling, quality, mnist,
-)  # fmt: skip
+SUBJECTS = (first_comparison, cv, asr, nlp, landscapes, mixing, runtime, pretrained, mnist)
 EXPLAINED = (
     "5 seeds: on two cores, about how long training takes, by the runs kept in results/ (a guess where none are);\n"
     "starting the learners, mostly 16, comes on top. runs: of one seed, here / with --scale paper, some shared.\n"

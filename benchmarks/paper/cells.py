@@ -36,7 +36,6 @@ class Method:
     label: str
     arguments: tuple[str, ...]
     style: str  # a key of `figures.STYLES`
-    uses_mpi: bool = True  # else torch.distributed connects the learners
 
 
 SSGD = Method("SSGD", ("--algo", "ssgd"), "ssgd")
@@ -122,7 +121,7 @@ class Cell:
         name = f"{self.name}-seed{seed}"
         script = f"benchmarks/{self.net.area}/train.py"
         seeded = (*argv, "--seed", str(seed))
-        return Job(name, script, self.learners, seeded, self.hosts, self.link, self.method.uses_mpi)
+        return Job(name, script, self.learners, seeded, self.hosts, self.link)
 
 
 def by_rate(nets: Iterable[Net], batch: int, rates: Iterable[float], methods: Iterable[Method] = BOTH) -> list[Cell]:

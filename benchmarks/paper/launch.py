@@ -31,11 +31,6 @@ from horovod_dpsgd.training.storage.run_log import METRICS, RESULT
 REPOSITORY = Path(__file__).resolve().parents[2]
 UNCOMPARED = runs.UNCOMPARED - {"seed"}  # keys in which a finished run may differ from the command
 SEVERAL = Path(__file__).resolve().parent / "several.py"
-# Starts a learner as torchrun does, under mpirun, which reaches the other hosts
-AS_TORCHRUN = (
-    "RANK=$OMPI_COMM_WORLD_RANK WORLD_SIZE=$OMPI_COMM_WORLD_SIZE LOCAL_RANK=$OMPI_COMM_WORLD_LOCAL_RANK "
-    'MASTER_ADDR=${0%%,*} MASTER_PORT=29500 TORCHELASTIC_RUN_ID=none GLOO_SOCKET_IFNAME=${0#*,} exec "$@"'
-)
 
 
 @dataclass(frozen=True)
@@ -71,7 +66,6 @@ class Job:
 
     Attributes:
         hosts: If more than 1, they are emulated, with the bandwidth `link` in the notation of `tc`.
-        uses_mpi: Whether MPI connects the learners, or torch.distributed.
         files: The files in its folder that reports need. They are copied in order, so the last one marks a complete
             copy.
         ended: The file in its folder that exists once the job has ended, and not before.
@@ -84,7 +78,6 @@ class Job:
     arguments: tuple[str, ...]
     hosts: int = 1
     link: str = ""
-    uses_mpi: bool = True
     files: tuple[str, ...] = (METRICS, RESULT)
     ended: str = RESULT
     inputs: tuple[Job, ...] = ()
@@ -93,11 +86,9 @@ class Job:
         """Return the part of the command before the script."""
         if self.hosts == 1:
             argv = [word.replace("{np}", str(self.learners)) for word in workspace.launcher]
-            rendezvous = "127.0.0.1,lo"
         else:
             argv = netns.mpirun(self.learners, self.link, self.hosts)
-            rendezvous = "10.77.0.1,eth0"
-        return [*argv, *(() if self.uses_mpi else ("sh", "-c", AS_TORCHRUN, rendezvous)), sys.executable]
+        return [*argv, sys.executable]
 
     def skip_reason(self, workspace: Workspace) -> str | None:
         """Return why the job cannot run on this machine or with its inputs; None if it can."""

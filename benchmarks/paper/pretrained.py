@@ -9,21 +9,20 @@ from functools import partial
 from benchmarks.paper import tables
 from benchmarks.paper.cells import BOTH, SSGD, Cell, Net, settings
 from benchmarks.paper.experiment import Experiment
-from benchmarks.paper.slow_links import SlowLinkTask
 from benchmarks.paper.tables import ACCURACY, LOSS
 
 LEARNERS = 4
 # By the factor on the usual rate. SSGD at 8 tells whether DPSGD at 16 only takes smaller steps
 METHODS = {1: BOTH, 4: BOTH, 8: (SSGD,), 16: BOTH}
 ONLY_THE_RESULT = settings("eval_own=false", "checkpoint_at_end=false")
-PLAIN = settings("rescale_updates=false", "scale_clipping=false")  # the recipes rescale; `rescaling.py` has these runs
+PLAIN = settings("rescale_updates=false", "scale_clipping=false")  # unlike the recipes, as in the paper
 GPT2 = Net("distilgpt2", "nlp", "fine-tune-gpt2", (*PLAIN, "--max-steps", "30"))
 RESNET = Net("ResNet-18", "cv", "fine-tune-resnet", (*PLAIN, "--max-steps", "80"))
 ENCODER = Net("MiniLM", "nlp", "fine-tune-encoder", (*PLAIN, "--batch-size", "16", "--max-steps", "100"))
 
 
-def _lora(net: Net, *more: str) -> Net:
-    options = (*net.options, *settings("model_options.lora_rank=8"), *more)
+def _lora(net: Net) -> Net:
+    options = (*net.options, *settings("model_options.lora_rank=8"))
     return replace(net, label=f"{net.label}, LoRA", options=options)
 
 
@@ -37,7 +36,6 @@ def _by_rate(net: Net, usual: float, usual_for_lora: float) -> list[Cell]:
 
 
 SWEEP_REPORT = partial(tables.sweep_report, limits=False)
-SLOW = SlowLinkTask(_lora(GPT2, "--max-steps", "60"), ("0.004", "0.002"), {"DDP": "0.002"})
 EXPERIMENTS = [
     Experiment(
         "pretrained-gpt2",
@@ -63,5 +61,4 @@ EXPERIMENTS = [
         partial(SWEEP_REPORT, ACCURACY, "rate"),
         _by_rate(ENCODER, 5e-5, 5e-4),
     ),
-    SLOW.experiment("slow-links-gpt2", "pretrained"),
 ]

@@ -8,7 +8,7 @@ import math
 import re
 import subprocess
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -29,7 +29,6 @@ from benchmarks.nlp import models as language_models
 from benchmarks.paper import cv, dead_units, launch, measurement, mnist, published, tables
 from benchmarks.paper.cells import SSGD
 from benchmarks.paper.experiment import Outcomes
-from benchmarks.paper.points import Points
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.training.config import recipe_file
@@ -56,10 +55,6 @@ def test_every_command_is_one_that_the_script_takes(name, scale, monkeypatch):
         elif job.script == "benchmarks/model_costs.py":
             given = model_costs.parser().parse_args(job.argv(PLACE))
             assert (given.output, given.scale) == (Path("runs/costs"), scale)
-        elif job.script == "benchmarks/paper/link_costs.py":
-            area, methods = job.arguments
-            for _label, _start, _block, argv in json.loads(methods):
-                recipe_of(argv, REPOSITORY / "benchmarks" / area / "recipes").check_learners(job.learners)
         else:
             check_training(job)
 
@@ -220,16 +215,6 @@ def test_the_stored_runs_give_the_stored_report(name, reproduced, tmp_path):
     assert text == expected
     drawn = re.findall(r"!\[.*\]\((.*)\)", text)
     assert drawn and all((tmp_path / file).stat().st_size > 5000 for file in drawn)
-
-
-def test_the_time_over_a_slow_link_is_extrapolated_from_blocks_of_steps(tmp_path):
-    experiment = EXPERIMENTS["slow-links-cifar10"]
-    cell = replace(experiment.cpu[0], row=(("rate", "2x"),))  # for write_run
-    costs = {"method": "DDP", "start_steps": 10, "start_seconds": 7, "seconds": [1, 2, 4], "bytes": [3e6] * 3}
-    link = Points("costs", {"link": experiment.jobs("cpu", [0])[-1].name, "git": "abc"}, [costs])
-    loaded = launch.JobResults([write_run(tmp_path, cell, 0, 30.0)], measured=[link])
-    row = next(line for line in experiment.report("cpu", loaded, tmp_path).splitlines() if line.startswith("| DDP"))
-    assert cells_of(row)[-3:] == ["3.0000", "67 (37 - 127)", "1"]  # 30 of the run's 40 steps follow the start
 
 
 def test_the_stored_runs_of_fine_tuning_are_those_of_todays_recipes(tmp_path):

@@ -151,7 +151,6 @@ COMMANDS = [
     "benchmarks.nlp.prepare",
     "reliability.__main__",
     "benchmarks.reproduce",
-    "benchmarks.runtime.__main__",
     "benchmarks.measurements.stacked.__main__",
     "benchmarks.measurements.stacked.summary",
     "benchmarks.measurements.two_hosts.__main__",

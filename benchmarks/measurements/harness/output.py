@@ -152,11 +152,6 @@ def with_quartiles(row: Row) -> str:
     return "{:.3f} ({:.3f} - {:.3f})".format(row["ratio"], *row["ratio_quartiles"])
 
 
-def off_by(predicted: float, measured: float) -> str:
-    """Return the relative error: "+10.0%" if the prediction is 10% too high."""
-    return f"{100 * (predicted / measured - 1):+.1f}%"
-
-
 def duration(seconds: float) -> str:
     """Return "12.3 ms" for 0.0123."""
     for unit, size in (("s", 1.0), ("ms", 1e-3)):

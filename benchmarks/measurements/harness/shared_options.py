@@ -4,7 +4,6 @@ An error is one line, printed by one learner, and exit status 2 on all.
 """
 
 import argparse
-import re
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import cast
@@ -15,7 +14,6 @@ from horovod_dpsgd.terminal.command_line import OneLineParser, amount, bytes_of,
 from horovod_dpsgd.topology import TOPOLOGIES, Matching
 
 BFLOAT16 = "bfloat16"
-BIT_UNITS = {"k": 1e3, "m": 1e6, "g": 1e9}
 
 
 def parser(description: str | None, rounds: int | None = 9) -> OneLineParser:
@@ -77,12 +75,6 @@ def weights_size(text: str) -> int:
 
 def weights_sizes(text: str) -> list[int]:
     return [weights_size(size) for size in text.split(",")]
-
-
-def bits_per_second(link: str) -> float | None:
-    """Return the rate of a link written as for `tc`, such as "25gbit"; None if `link` is not a rate."""
-    match = re.fullmatch(r"(\d+(?:\.\d+)?)([kmg])bit", link)
-    return float(match[1]) * BIT_UNITS[match[2]] if match else None
 
 
 def model(text: str) -> str:
