@@ -93,6 +93,7 @@ class Damping:
                 del self._directions[i]
 
     def _make_stacks(self, parameters: list[Tensor]) -> None:
+        """Copy the directions into stacks, and replace them by views of these, so that `state_dict` sees renewals."""
         nbytes = sum(local(p).nbytes for p in parameters if is_dense(local(p)))
         gpu_piece = scratch_elements(nbytes // 2, torch.float32)  # a stack has a mask beside it
         by_kind = defaultdict(list)

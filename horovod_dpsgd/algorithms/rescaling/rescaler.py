@@ -11,6 +11,7 @@ import logging
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -53,6 +54,57 @@ class MeanSquares(NamedTuple):
 
     local: Tensor
     ddp: Tensor
+
+
+class _Step:
+    """One call of the optimizer's `step`, whose groups are split while it has gradients and runs no code of the script.
+
+    Args:
+        closure: The script's closure, if the gradients come from one. The optimizer may evaluate it several times.
+        take_gradients: Gets whether the gradients are this step's first.
+        split_groups: Appends what undoes its changes to the list that it gets.
+        after_update: Called whenever the groups are whole again.
+    """
+
+    def __init__(
+        self,
+        closure: Closure | None,
+        take_gradients: Callable[[bool], None],
+        split_groups: Callable[[list[SplitGroups]], None],
+        after_update: Callable[[], None],
+    ) -> None:
+        self._closure = closure
+        self._take_gradients = take_gradients
+        self._split_groups = split_groups
+        self._after_update = after_update
+        self._splits: list[SplitGroups] = []
+        self._has_gradients = closure is None
+        self._is_first = True
+
+    def begin(self) -> None:
+        """Split the groups, unless they are split already or the closure has yet to compute the gradients."""
+        if self._splits or not self._has_gradients:
+            return
+        self._take_gradients(self._is_first)
+        self._is_first = False
+        self._split_groups(self._splits)
+
+    def end(self) -> None:
+        """Restore the groups, if they are split."""
+        if not self._splits:
+            return
+        while self._splits:
+            self._splits.pop().restore()
+        self._after_update()
+
+    def evaluate(self) -> Any:
+        """Run the closure with whole groups, and return its loss."""
+        assert self._closure is not None
+        self.end()
+        loss = self._closure()
+        self._has_gradients = True
+        self.begin()
+        return loss
 
 
 class Rescaler:
@@ -150,45 +202,27 @@ class Rescaler:
         if not self.is_active:
             yield closure
             return
-        splits: list[SplitGroups] = []
-        has_gradients = closure is None
-        is_observed = False
-        job_step = self._step()
         gain = self._slow_momentum.gain(self._learners()) if self._slow_momentum else 1
-
-        def begin() -> None:
-            nonlocal is_observed
-            if splits or not has_gradients:
-                return
-            self._damp_gradients()
-            if not is_observed:
-                is_observed = True
-                self.observe()
-                self._note_rows()
-            self._split_groups(gain, splits)
-
-        def end() -> None:
-            if splits:
-                while splits:
-                    splits.pop().restore()
-                self._rows.after_update()
-                self._second_moment.end_update()
-                if self._slow_momentum:
-                    self._slow_momentum.step(job_step, gain, self.factors)
-
-        def evaluate() -> Any:
-            nonlocal has_gradients
-            end()
-            loss = closure() if closure else None
-            has_gradients = True
-            begin()
-            return loss
-
+        after_update = partial(self._after_update, self._step(), gain)
+        step = _Step(closure, self._take_gradients, partial(self._split_groups, gain), after_update)
         try:
-            with inside_step_hooks(self._optimizer, begin, end):
-                yield evaluate if closure else None
+            with inside_step_hooks(self._optimizer, step.begin, step.end):
+                yield step.evaluate if closure else None
         finally:
-            end()
+            step.end()
+
+    def _take_gradients(self, is_first: bool) -> None:
+        """Damp new gradients. Only the first of a step go into the estimate."""
+        self._damp_gradients()
+        if is_first:
+            self.observe()
+            self._note_rows()
+
+    def _after_update(self, job_step: int, gain: float) -> None:
+        self._rows.after_update()
+        self._second_moment.end_update()
+        if self._slow_momentum:
+            self._slow_momentum.step(job_step, gain, self.factors)
 
     def _damp_gradients(self) -> None:
         n = self._learners()

@@ -4,8 +4,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from functools import lru_cache
-from itertools import compress, product
-from operator import not_
+from itertools import product
 from typing import NamedTuple
 
 import torch
@@ -106,8 +105,9 @@ class Chunks:
     def _find(self, weights: list[Tensor], runs: Sequence[slice], rows: Tensor) -> _Found:
         pieces = []
         copies = dict[int, Tensor]()
-        sizes = []  # of the places and the gaps, in their order
-        is_place = []
+        sizes: list[int] = []  # of the places and the gaps, in their order
+        places = []  # their indices in `sizes`
+        gaps = []
         for run in runs:
             low = run.start * self.length
             high = run.stop * self.length
@@ -122,13 +122,13 @@ class Chunks:
                 count = min(high, start + size) - first
                 offset += int(tensor.storage_offset()) + first - start
                 pieces.append(tensor.as_strided((count,), (1,), offset))
+                places.append(len(sizes))
                 sizes.append(count)
-                is_place.append(True)
                 if gap and start + size < high:
+                    gaps.append(len(sizes))
                     sizes.append(gap)
-                    is_place.append(False)
         parts = rows.view(-1).split_with_sizes(sizes)
-        return _Found(pieces, list(compress(parts, is_place)), list(compress(parts, map(not_, is_place))), copies)
+        return _Found(pieces, [parts[i] for i in places], [parts[i] for i in gaps], copies)
 
 
 @lru_cache

@@ -9,7 +9,6 @@ import fcntl
 import logging
 import math
 import os
-import pickle
 import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager, nullcontext
@@ -24,6 +23,7 @@ from horovod_dpsgd.algorithms.base import map_state
 from horovod_dpsgd.errors import MachineError
 from horovod_dpsgd.pytorch import dtensor
 from horovod_dpsgd.pytorch.state import with_versions
+from horovod_dpsgd.script.checkpoints.listing import UNREADABLE
 from horovod_dpsgd.script.run import TrainingRun
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.system.files import atomic_file, free_name
@@ -83,7 +83,7 @@ class BestModel:
         """Return the loss of this disk's file, or infinity unless that is a best model of this run."""
         try:
             state = None if damage(self._path, with_tensors=False) else peek(self._path)
-        except OSError, RuntimeError, pickle.UnpicklingError:
+        except UNREADABLE:
             return math.inf
         if isinstance(state, dict) and state.get("run") == self._run.progress.run:
             return float(state["loss"])
@@ -134,9 +134,13 @@ class BestModel:
 
     def _pieces(self, file: BufferedReader | None) -> Iterator[bytes]:
         """Yield the file that one rank has opened on all of them. It ends early if that rank dies. Collective."""
-        size = self._from_source(file and [os.fstat(file.fileno()).st_size], 1)
-        for start in range(0, int(size[0]) if len(size) else 0, PIECE_BYTES):
-            length = min(PIECE_BYTES, int(size[0]) - start)
+        own_size = [os.fstat(file.fileno()).st_size] if file else None
+        received = self._from_source(own_size, 1)
+        if not len(received):
+            return
+        size = int(received[0])
+        for start in range(0, size, PIECE_BYTES):
+            length = min(PIECE_BYTES, size - start)
             words = torch.zeros(math.ceil(length / WORD.itemsize), dtype=WORD, device="cpu")
             if file:
                 file.readinto(words.numpy())
