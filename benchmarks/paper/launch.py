@@ -25,7 +25,7 @@ from horovod_dpsgd.terminal.command_line import BAD_INPUT
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.config.recipe import shaping
 from horovod_dpsgd.training.startup.cli import INTERRUPTED_STATUS
-from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.manifest import folders
 from horovod_dpsgd.training.storage.run_log import METRICS, RESULT
 
 REPOSITORY = Path(__file__).resolve().parents[2]
@@ -111,7 +111,7 @@ class Job:
         return kept if kept and archive.has(kept / self.files[-1]) else None
 
     def has_checkpoint(self, workspace: Workspace) -> bool:
-        return bool(checkpoint.folders(workspace.folder / self.name / "checkpoints"))
+        return bool(folders(workspace.folder / self.name / "checkpoints"))
 
     def load(self, folder: Path, workspace: Workspace) -> Run | Points:
         """Read the result. Raises UserError if it was made with other settings."""

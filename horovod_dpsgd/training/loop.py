@@ -17,7 +17,7 @@ from horovod_dpsgd.training.result import epochs_of, outcome_of, resources_of
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import initial_model
 from horovod_dpsgd.training.step import TrainingStep
-from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from horovod_dpsgd.training.storage.run_log import INTERRUPTED
 from horovod_dpsgd.training.task import Task
 
@@ -47,7 +47,7 @@ class Trainer:
         task: Task,
         learners: Learners,
         folder: Path,
-        resume_from: checkpoint.Manifest | None = None,
+        resume_from: Found | None = None,
         requests: Requests | None = None,
         disks: Disks | None = None,
         resume_step: int | None = None,

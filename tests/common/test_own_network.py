@@ -28,6 +28,7 @@ from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.startup import seeded
 from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from horovod_dpsgd.training.storage.export import saved_model
 
 IMAGES = torch.linspace(-1, 1, 2 * 784).view(2, 1, 28, 28)
@@ -464,7 +465,8 @@ def train(learners, number, **keys):
     run.mkdir(exist_ok=True)
     given = recipe(checkpoint_every=2, keep=0, eval_own=False, **keys)
     task = MnistTask(given)
-    with closing(Trainer(given, task, learners, run, checkpoint.newest(run / "checkpoints", print))) as trainer:
+    newest = checkpoint.newest(run / "checkpoints", print)
+    with closing(Trainer(given, task, learners, run, newest and Found(newest))) as trainer:
         run_folder.write_task(run, task, trainer.model)
         trainer.train()
 

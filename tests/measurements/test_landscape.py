@@ -10,6 +10,7 @@ import pytest
 import torch
 import yaml
 from conftest import REPOSITORY, slow
+from support.checkpoints import save_step
 from support.known_landscapes import numbers, one_thread  # noqa: F401
 from torch import nn
 
@@ -24,6 +25,7 @@ from horovod_dpsgd.report import figures
 from horovod_dpsgd.system.files import sha256
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.manifest import MANIFEST, file_name, folder_of
 
 SCRIPT = REPOSITORY / "benchmarks/landscape.py"
 
@@ -48,7 +50,7 @@ def make_run(learners, folder, seed, size=0.05):
         with torch.no_grad():
             for p in model.parameters():
                 p.add_(size * torch.randn_like(p))
-        checkpoint.save(folder / "checkpoints", step, {"algorithm": {"model": model.state_dict()}}, learners)
+        save_step(folder / "checkpoints", step, {"algorithm": {"model": model.state_dict()}})
     return folder
 
 
@@ -134,12 +136,12 @@ def test_numbers_of_a_solution_match_the_model_itself(learners, runs):
 
 def save_for_learners(folder, step, models):
     """Writes the checkpoint of a job with several learners in this process."""
-    there = checkpoint.folder_of(folder, step)
+    there = folder_of(folder, step)
     there.mkdir()
     for rank, model in enumerate(models):
-        torch.save({"algorithm": {"model": model}}, there / checkpoint.file_name(rank))
+        torch.save({"algorithm": {"model": model}}, there / file_name(rank))
     files = {file.name: (file.stat().st_size, sha256(file)) for file in there.iterdir()}
-    (there / checkpoint.MANIFEST).write_text(json.dumps({"step": step, "learners": len(models), "files": files}))
+    (there / MANIFEST).write_text(json.dumps({"step": step, "learners": len(models), "files": files}))
 
 
 def test_sigma_is_the_learners_spread_and_a_path_begins_at_the_checkpoint_before(learners, tmp_path):
@@ -249,7 +251,7 @@ def test_runs_of_speech_and_language_have_a_landscape_too(learners, tmp_path, ta
     (tmp_path / "config.yaml").write_text(recipe.text())
     torch.manual_seed(0)
     network = tasks.find(task)(recipe, False).make_model()
-    checkpoint.save(tmp_path / "checkpoints", 20, {"algorithm": {"model": network.state_dict()}}, learners)
+    save_step(tmp_path / "checkpoints", 20, {"algorithm": {"model": network.state_dict()}})
     scene = solutions.open_runs([tmp_path], 16, None, None, learners)
     assert scene.objective.samples == 16
     w, one, other = scene.enter(scene.runs[0].newest), *(scene.objective.gaussian(numbers(seed)) for seed in (1, 2))

@@ -13,7 +13,7 @@ from support.checkpoints import save_steps
 from horovod_dpsgd.integrations.elastic.saving import numbered_folders
 from horovod_dpsgd.system.checkpoint_files import write_state
 from horovod_dpsgd.system.files import move_folder
-from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, folders
 
 
 class Killed(BaseException):
@@ -51,7 +51,7 @@ def test_only_whole_checkpoints_are_found_wherever_a_save_is_interrupted(tmp_pat
             assert save_steps(folder, 2, keep=1) == ["step-00000002"]
             break
         except Killed:
-            assert {checkpoint.Manifest.read(path).damage() for path in checkpoint.folders(folder)} == {None}
+            assert {Manifest.read(path).damage() for path in folders(folder)} == {None}
         save_steps(folder, 3, keep=1)
         assert [path.name for path in folder.iterdir() if path.is_dir()] == ["step-00000003"]
     assert files > 6

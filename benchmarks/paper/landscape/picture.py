@@ -14,7 +14,7 @@ from benchmarks.paper.landscape.solutions import Landscape, TrainedRun, identity
 from benchmarks.paper.points import Point
 from horovod_dpsgd.job.seeds import generator
 from horovod_dpsgd.report.table import markdown
-from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest
 
 
 def _option(default: float | None, means: str, least: int | None = 1) -> Any:

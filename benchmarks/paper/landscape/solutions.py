@@ -22,7 +22,7 @@ from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.startup.cli import make_task
 from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, script_checkpoint
-from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, folders
 from horovod_dpsgd.training.storage.checkpoints.script_checkpoint import ScriptCheckpoint
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import to_device
@@ -49,7 +49,7 @@ class TrainedRun:
     def learners(self) -> int:
         """The number of learners. An elastic run records it at its end, and counts as one learner until then."""
         if isinstance(self.newest, Manifest):
-            return self.newest.learners
+            return self.newest.world_size
         result = run_folder.read_result(self.folder)
         return int(result.get("learners", 1) * result.get("ranks_per_learner", 1))
 
@@ -64,7 +64,7 @@ class TrainedRun:
         if isinstance(self.newest, ScriptCheckpoint):
             raise UserError(f"{self.folder} is an elastic run, which does not keep the spread of its learners' weights")
         manifests = []
-        for folder in reversed(checkpoint.folders(self.folder / "checkpoints")):
+        for folder in reversed(folders(self.folder / "checkpoints")):
             with suppress(ValueError):
                 manifest = Manifest.read(folder)
                 if manifest.damage() is None:
@@ -112,10 +112,10 @@ class Landscape:
         """Return the standard deviation of a weight between the learners of a checkpoint: sigma of Theorem 1."""
         mean = self.enter(manifest)
         total = 0.0
-        for rank in range(manifest.learners):
+        for rank in range(manifest.world_size):
             self._load(checkpoint.read(manifest, rank)["algorithm"]["model"])
             total += float((self.objective.weights() - mean).square().sum())
-        return (total / (manifest.learners * self.objective.dimension)) ** 0.5
+        return (total / (manifest.world_size * self.objective.dimension)) ** 0.5
 
     def _sample(self, samples: int, at_once: int) -> Iterator[Batch]:
         """Yield batches of every k-th training sample, `samples` at most in total."""

@@ -7,13 +7,13 @@ from horovod_dpsgd.training.coordinators.base import Coordinator, Interrupted
 from horovod_dpsgd.training.coordinators.elastic import ElasticCoordinator
 from horovod_dpsgd.training.coordinators.fixed import CounterCoordinator, LockstepCoordinator
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 
 __all__ = ["Coordinator", "Interrupted", "create"]
 
 
 def create(
-    state: RunState, resume_from: Manifest | None, requests: Requests | None, resume_step: int | None
+    state: RunState, resume_from: Found | None, requests: Requests | None, resume_step: int | None
 ) -> Coordinator:
     """Return the coordinator for a run. Collective. An elastic job finds its checkpoint and handles signals by itself.
 

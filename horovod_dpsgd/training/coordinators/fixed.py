@@ -8,6 +8,7 @@ import os
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any, cast
 
@@ -31,7 +32,8 @@ from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage import frozen_base, upgrade
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, learner_tensors
 from horovod_dpsgd.training.storage.checkpoints.failures import Failures
-from horovod_dpsgd.training.storage.checkpoints.manifest import Lineage, Manifest
+from horovod_dpsgd.training.storage.checkpoints.manifest import Lineage, Manifest, folder_of
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import RESULT, RunFiles
 from horovod_dpsgd.training.task import Part
@@ -42,7 +44,7 @@ SYNC_SECONDS = 30.0  # the longest time that asynchronous learners train between
 class FixedCoordinator(Coordinator):
     """All that does not depend on who takes which batch. An interval ends by setting `state.step` and `_request`."""
 
-    def __init__(self, state: RunState, resume_from: Manifest | None, requests: Requests) -> None:
+    def __init__(self, state: RunState, resume_from: Found | None, requests: Requests) -> None:
         super().__init__(state)
         recipe = self.recipe
         learners = self.learners
@@ -58,11 +60,12 @@ class FixedCoordinator(Coordinator):
         self._requests = requests
         self._request = Asked.NOTHING
         self._must_write_base = recipe.save_frozen
-        self._last_good = resume_from.folder if resume_from else None
-        self._checkpoint_step = resume_from.step if resume_from else None  # of the last save, even if that has failed
+        resumed = resume_from.manifest if resume_from else None
+        self._last_good = resumed.folder if resumed else None
+        self._checkpoint_step = resumed.step if resumed else None  # of the last save, even if that has failed
         self._final_error: CheckpointError | None = None  # it ends the job when each disk has got what it can take
         self._lacks_model = False  # whether this rank's disk has failed to save the final mean
-        self._lineage = resume_from.lineage if resume_from else learners.broadcast(Lineage.new())
+        self._lineage = resumed.lineage if resumed else learners.broadcast(Lineage.new())
         if resume_from is not None:
             self._resume(resume_from)
         self._logged = state.step  # up to which the mean losses are logged
@@ -201,20 +204,23 @@ class FixedCoordinator(Coordinator):
         is_by_default = self.recipe.checkpoint_minutes == "auto" and not self._is_scheduled()
         is_temporary = is_by_default and any(learners.gather(self._requests.is_overdue()))
         self._checkpoint_step = state.step
-        self._last_good = checkpoint.save(
-            state.folder / "checkpoints",
-            state.step,
+        planned = replace(self._manifest(), is_temporary=is_temporary, members=members(self.recipe, learners.node_of))
+        checkpoint.save(
+            planned,
             saved,
-            learners,
+            state.disks,
             keep=self.recipe.keep,
-            data=self.task.known_by(),
-            is_temporary=is_temporary,
-            members=members(self.recipe, learners.node_of),
-            write_shards=self._shard_writer(),
             last_good=self._last_good,
-            disks=state.disks,
-            lineage=self._lineage,
+            write_shards=self._shard_writer(),
         )
+        self._last_good = planned.folder
+
+    def _manifest(self) -> Manifest:
+        """Return the manifest of a checkpoint of this step, without its files."""
+        state = self.state
+        folder = folder_of(state.folder / "checkpoints", state.step)
+        data = self.task.known_by() or {}
+        return Manifest(folder, state.step, self.learners.size, data=data, lineage=self._lineage)
 
     def _write_on_each_disk(self, what: str, write: Callable[[], object]) -> list[int]:
         """Call `write` once for each disk, and return the ranks of those that have failed. Collective.
@@ -257,9 +263,8 @@ class FixedCoordinator(Coordinator):
             frozen_base.leave_out(mean, model_folder.base_weights(state.folder, state.model))
             return dict(copy_state(mean))
 
-        folder = checkpoint.folder_of(state.folder / "checkpoints", state.step)
-        last = Manifest(folder, state.step, self.learners.size, {}, self.task.known_by(), lineage=self._lineage)
-        failed = self._write_on_each_disk("the final model", partial(checkpoint.save_mean, last, make_mean))
+        save_mean = partial(checkpoint.save_mean, self._manifest(), make_mean)
+        failed = self._write_on_each_disk("the final model", save_mean)
         self._lacks_model = self.learners.rank in failed
 
     def _algorithm_state(self) -> dict[str, Any]:
@@ -278,29 +283,30 @@ class FixedCoordinator(Coordinator):
         """Return the function that writes what a checkpoint holds beside the ranks' own files."""
         return None
 
-    def _resume(self, manifest: Manifest) -> None:
+    def _resume(self, found: Found) -> None:
+        manifest = found.manifest
         state = self.state
         learners = self.learners
         state.check_resume(str(manifest.folder), manifest.step, manifest.data)
-        if manifest.fits(members(self.recipe, learners.node_of)):
+        if found.fits(members(self.recipe, learners.node_of)):
             saved = checkpoint.load(manifest, learners)
         else:
-            saved = self._read_mean(manifest)
+            saved = self._read_mean(found)
             self._lineage = learners.broadcast(Lineage.new(manifest.lineage.run))
             saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
-            self.resume_remark = f", from the mean model of {counted(len(manifest.ranks_in_job()), 'rank')}"
+            self.resume_remark = f", from the mean model of {counted(len(found.ranks_in_job()), 'rank')}"
         state.load_state_dict(upgrade.run_state(saved))
         if self.must_fit_to_link:  # loading would send a message, whose size suited the last link
             cast(DPSGD, self.algorithm).exchange.postpone()
         self._load_algorithm(saved["algorithm"], manifest)
         state.step = manifest.step
 
-    def _read_mean(self, manifest: Manifest) -> dict[str, Any]:
+    def _read_mean(self, found: Found) -> dict[str, Any]:
         """Return the state to resume from if the checkpoint was saved by other ranks than the job has now."""
         may_be_slow = self.must_fit_to_link or not isinstance(self.recipe.compression, str)
         spares_the_link = self.learners.nodes > 1 and may_be_slow
-        return checkpoint.load_mean(manifest, self.learners, on_each_host=spares_the_link)
+        return checkpoint.load_mean(found, self.learners, on_each_host=spares_the_link)
 
     def _load_algorithm(self, saved: dict[str, Any], manifest: Manifest) -> None:
         """Load the result of `_algorithm_state`."""
@@ -375,7 +381,7 @@ class LockstepCoordinator(FixedCoordinator):
 class CounterCoordinator(FixedCoordinator):
     """Every learner takes the next part of a global batch that nobody has taken, so a slow one takes fewer."""
 
-    def __init__(self, state: RunState, resume_from: Manifest | None, requests: Requests) -> None:
+    def __init__(self, state: RunState, resume_from: Found | None, requests: Requests) -> None:
         super().__init__(state, resume_from, requests)
         self._first_step = state.step
         self._counter = SharedCounter(self.learners, (state.step + 1) * self.learners.size)

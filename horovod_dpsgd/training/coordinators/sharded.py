@@ -31,6 +31,8 @@ from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_togethe
 from horovod_dpsgd.training.same_heldout import Sketches
 from horovod_dpsgd.training.storage import best_model
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, shard_files
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 
 State = dict[str, Any]
 
@@ -170,22 +172,22 @@ class ShardedCoordinator(LockstepCoordinator):
         release_free_memory()
         return files
 
-    def _read_mean(self, manifest: checkpoint.Manifest) -> State:
+    def _read_mean(self, found: Found) -> State:
         """Return what fits any shard of the first rank's file. `_load_algorithm` averages the sharded tensors."""
-        read = partial(checkpoint.read, manifest, 0)
+        read = partial(checkpoint.read, found.manifest, 0)
         saved = self.learners.without_timeout().all_or_none(read, "reading a checkpoint")
         kept = (*PORTABLE, "model", "optimizer")
         saved["algorithm"] = {key: value for key, value in saved["algorithm"].items() if key in kept}
         return saved
 
-    def _load_algorithm(self, saved: State, manifest: checkpoint.Manifest) -> None:
+    def _load_algorithm(self, saved: State, manifest: Manifest) -> None:
         saved = upgrade.algorithm_state(saved)
         self.learners.without_timeout().all_or_none(partial(self._load_tensors, saved, manifest), "resuming")
         self._learner.refresh()
         self.algorithm.go_on(saved["step"])
         self.algorithm.load_own_state(saved)
 
-    def _load_tensors(self, saved: State, manifest: checkpoint.Manifest) -> None:
+    def _load_tensors(self, saved: State, manifest: Manifest) -> None:
         """Load the model and the optimizer, straight into their memory. Not collective."""
         model = self.state.model
         weights = {name: p.detach() for name, p in model.named_parameters()}
@@ -208,9 +210,7 @@ class ShardedCoordinator(LockstepCoordinator):
                 saved["optimizer"]["state"][index_of[name]][part] = moment
         self.optimizer.load_state_dict(saved["optimizer"])
 
-    def _load_part(
-        self, reader: shard_files.PartReader, tensors: dict[str, Tensor], manifest: checkpoint.Manifest
-    ) -> None:
+    def _load_part(self, reader: shard_files.PartReader, tensors: dict[str, Tensor], manifest: Manifest) -> None:
         if manifest.fits(self._learner.members):
             reader.load(tensors, self._stored_learner)
         else:

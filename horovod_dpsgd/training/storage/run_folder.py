@@ -17,6 +17,7 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.startup.task_checks import check_classes
 from horovod_dpsgd.training.storage import frozen_base
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.manifest import folders
 from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG, INTERRUPTED, METRICS, RESULT, whole_lines
 from horovod_dpsgd.training.storage.user_files import RECORDS, set_aside
@@ -35,7 +36,7 @@ def claim(folder: Path, resume: bool, job: str = "") -> None:
     is_own = was_elastic and (folder / JOB).read_text() == job
     if has_recipe(folder) and not (resume or is_own):
         raise RecipeError(f"{folder} already holds a run: give another --output, or --resume to continue it")
-    if checkpoint.folders(folder / "checkpoints") if job else was_elastic and any(folder.glob("checkpoints/*.pt")):
+    if folders(folder / "checkpoints") if job else was_elastic and any(folder.glob("checkpoints/*.pt")):
         launcher = "horovodrun, mpirun or torchrun" if job else "horovod-dpsgd elastic"
         raise RecipeError(f"{folder} was trained under {launcher}: resume it in the same way")
     folder.mkdir(parents=True, exist_ok=True)
@@ -90,7 +91,7 @@ def has_recipe(folder: Path) -> bool:
 
 def has_checkpoint(folder: Path) -> bool:
     """Return whether the run has a checkpoint, of a fixed group or of an elastic job."""
-    return bool(checkpoint.folders(folder / "checkpoints")) or any(folder.glob("checkpoints/*.pt"))
+    return bool(folders(folder / "checkpoints")) or any(folder.glob("checkpoints/*.pt"))
 
 
 def read_result(folder: Path) -> dict[str, Any]:

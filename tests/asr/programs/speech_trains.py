@@ -13,6 +13,7 @@ from benchmarks.asr.speech_task import SpeechTask
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from tests.support import problems
 
 STEPS = 3
@@ -28,7 +29,7 @@ def train(name: str, algo: str, steps: int, resume: bool = False) -> tuple[dict,
     )  # fmt: skip
     manifest = checkpoint.newest(folder / name / "checkpoints", print, learners) if resume else None
     (folder / name).mkdir(exist_ok=True)
-    trainer = Trainer(recipe, SpeechTask(recipe), learners, folder / name, manifest)
+    trainer = Trainer(recipe, SpeechTask(recipe), learners, folder / name, manifest and Found(manifest))
     result = trainer.train()
     trainer.close()
     assert result is not None

@@ -13,6 +13,7 @@ from benchmarks.asr.whisper_task import WhisperTask
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from tests.support import problems
 from tests.support.forms import IS_LONG
 
@@ -30,7 +31,8 @@ def train(name: str, algo: str, steps: int, lora_rank: int, resume: bool = False
     )  # fmt: skip
     manifest = checkpoint.newest(folder / name / "checkpoints", print, learners) if resume else None
     (folder / name).mkdir(exist_ok=True)
-    trainer = Trainer(recipe, WhisperTask(recipe, may_fetch=False), learners, folder / name, manifest)
+    task = WhisperTask(recipe, may_fetch=False)
+    trainer = Trainer(recipe, task, learners, folder / name, manifest and Found(manifest))
     result = trainer.train()
     trainer.close()
     assert result is not None

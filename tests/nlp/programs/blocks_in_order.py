@@ -12,6 +12,7 @@ from benchmarks.nlp import language_task
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from tests.support import problems
 
 STEPS, BLOCKS = 3, 13  # per epoch; a step takes 4 blocks, so one block is left out
@@ -43,7 +44,7 @@ def train(name: str, algo: str, steps: int, resume: bool = False) -> tuple[list[
     (folder / name).mkdir(exist_ok=True)
     manifest = checkpoint.newest(folder / name / "checkpoints", print, learners) if resume else None
     task = RecordingTask(recipe)
-    trainer = Trainer(recipe, task, learners, folder / name, manifest)
+    trainer = Trainer(recipe, task, learners, folder / name, manifest and Found(manifest))
     trainer.train()
     trainer.close()
     return learners.gather(task.taken), problems.flat(trainer.model)

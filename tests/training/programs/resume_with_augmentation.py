@@ -11,6 +11,7 @@ import torch
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from horovod_dpsgd.training.task import Score, Task
 from tests.support import problems
 
@@ -47,7 +48,7 @@ def train(name: str, steps: int, resume: bool = False) -> torch.Tensor:
     )
     manifest = checkpoint.newest(folder / name / "checkpoints", print, learners) if resume else None
     (folder / name).mkdir(exist_ok=True)
-    trainer = Trainer(recipe, Noisy(), learners, folder / name, manifest)
+    trainer = Trainer(recipe, Noisy(), learners, folder / name, manifest and Found(manifest))
     trainer.train()
     trainer.close()
     return problems.flat(trainer.model)

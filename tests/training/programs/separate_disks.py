@@ -24,6 +24,7 @@ from horovod_dpsgd.training import Score, Task, main
 from horovod_dpsgd.training.startup import cli
 from horovod_dpsgd.training.storage import best_model
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.manifest import file_name, folders, step_of
 from horovod_dpsgd.training.storage.export import saved_model
 
 RECIPE = """{task: sines, model: mlp, optimizer: adamw, lr: 0.01, batch_size: 16, topology: matching, compression: 16,
@@ -123,10 +124,10 @@ assert "each host keeps its own checkpoints" in train("run")
 assert heldout("a/run") == heldout("shared/run")
 assert heldout("b/run") == heldout("shared/run")
 for disk, (first, second) in {"a": (0, 1), "b": (2, 3)}.items():
-    assert list(map(checkpoint.step_of, checkpoint.folders(top / disk / "run/checkpoints"))) == [6, 4]
+    assert list(map(step_of, folders(top / disk / "run/checkpoints"))) == [6, 4]
     sizes = {path.name: path.stat().st_size for path in (top / disk / "run/checkpoints/step-00000006").glob("learner*")}
-    assert sizes.keys() == {checkpoint.file_name(first), checkpoint.file_name(second)}
-    assert sizes[checkpoint.file_name(first)] > 3 * 4 * 256**2 > 6 * sizes[checkpoint.file_name(second)]
+    assert sizes.keys() == {file_name(first), file_name(second)}
+    assert sizes[file_name(first)] > 3 * 4 * 256**2 > 6 * sizes[file_name(second)]
 
 # Each disk has the final mean and the best model. Before the end it takes both
 torch.testing.assert_close(weights("a/run"), weights("shared/run"), atol=2e-3, rtol=0)
@@ -160,7 +161,7 @@ assert "resuming after step 2" in train("back", "--resume --resume-step 2 --max-
 assert heldout("a/back") == heldout("shared/run")
 assert logged_steps("a/back") == [2, 4, 6]
 assert logged_steps("b/back/checkpoints/abandoned-1") == [2, 4, 6, 7]
-assert list(map(checkpoint.step_of, checkpoint.folders(top / "b/back/checkpoints/abandoned-1"))) == [7, 6, 4]
+assert list(map(step_of, folders(top / "b/back/checkpoints/abandoned-1"))) == [7, 6, 4]
 assert "resuming after step 6" in train("back", "--resume --resume-step 2 --max-steps 7")
 
 # A command that trains nothing changes nothing, also if the run has no checkpoint
@@ -207,7 +208,7 @@ assert logged_steps("a/outage") == logged_steps("b/outage") == [2, 4, 6, 8, 10, 
 # A disk without room for a checkpoint costs the other nothing, and both get the model
 with mock.patch.object(checkpoint, "write_state", without_room if ranks.rank > 1 else checkpoint.write_state):
     refused("the last checkpoint is not saved: .*No space", "full", "--resume --max-steps 10")
-assert list(map(checkpoint.step_of, checkpoint.folders(top / "a/full/checkpoints"))) == [10, 8, 4]
+assert list(map(step_of, folders(top / "a/full/checkpoints"))) == [10, 8, 4]
 assert saved_model.load([top / "b/full"]).step == 10
 torch.testing.assert_close(weights("a/full"), weights("b/full", "a/full"), atol=0, rtol=0)
 refused("--resume-average resumes after step 10", "full", "--resume --max-steps 12")

@@ -14,6 +14,7 @@ from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.startup import batch_norm
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.manifest import MANIFEST, folder_of
 
 BUILT_IN = sorted(REPOSITORY.glob("benchmarks/*/recipes/*.yaml"))
 CV, NLP = (REPOSITORY / "benchmarks" / program / "recipes" for program in ("cv", "nlp"))
@@ -103,8 +104,8 @@ def test_a_resume_by_the_recipe_keeps_only_the_accumulate_that_the_run_has_chose
 
 def test_a_newer_format_is_refused_and_not_taken_for_damage(tmp_path):
     newer = json.dumps({"format": FORMAT + 1, "unknown": 1})
-    (saved := checkpoint.folder_of(tmp_path, 5)).mkdir()
-    for path in (tmp_path / "config.yaml", saved / checkpoint.MANIFEST):
+    (saved := folder_of(tmp_path, 5)).mkdir()
+    for path in (tmp_path / "config.yaml", saved / MANIFEST):
         path.write_text(newer)
     assert f"format {FORMAT + 1}" in error_line(RecipeError, settled, f"--output {tmp_path} --resume", 1)
     assert f"format {FORMAT + 1}" in error_line(DataError, checkpoint.newest, tmp_path, print)

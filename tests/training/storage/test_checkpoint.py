@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 import torch
 from conftest import HUNG, REPOSITORY, environment, find_program, mpi_library, slow
-from support.checkpoints import OneLearner, save_steps, state
+from support.checkpoints import OneLearner, save_step, save_steps, state
 
 from benchmarks.measurements.harness import mpi
 from horovod_dpsgd import export
@@ -26,7 +26,8 @@ from horovod_dpsgd.export import save
 from horovod_dpsgd.report import runs
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
-from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, file_name, folder_of, folders
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 
 TRAIN = REPOSITORY / "benchmarks/cv/train.py"
 FAULTY = REPOSITORY / "tests/reliability/faulty_train.py"
@@ -39,7 +40,7 @@ def test_what_was_saved_is_loaded(tmp_path):
     drawn = torch.rand(4)
     manifest = checkpoint.newest(tmp_path, pytest.fail)
     loaded = checkpoint.load(manifest, OneLearner())
-    assert (manifest.step, manifest.learners) == (5, 1)
+    assert (manifest.step, manifest.world_size) == (5, 1)
     assert torch.equal(loaded["algorithm"]["model"]["w"], torch.full((3,), 5.0))
     assert torch.equal(torch.rand(4), drawn), "the random state must be restored too"
 
@@ -51,7 +52,7 @@ def test_only_the_newest_are_kept(tmp_path):
 
 def test_the_same_step_can_be_saved_again(tmp_path):
     save_steps(tmp_path, 4)
-    checkpoint.save(tmp_path, 4, state(7.0), OneLearner())
+    save_step(tmp_path, 4, state(7.0))
     manifest = checkpoint.newest(tmp_path, pytest.fail)
     assert float(checkpoint.load(manifest, OneLearner())["algorithm"]["model"]["w"][0]) == 7.0
 
@@ -145,14 +146,14 @@ def test_a_full_disk_is_said_and_leaves_the_last_checkpoint(tmp_path, monkeypatc
     save_steps(tmp_path, 1)
     monkeypatch.setattr(os, "fsync", lambda _: (_ for _ in ()).throw(OSError(28, "No space left on device")))
     with pytest.raises(CheckpointError, match=r"cannot write .*learner-000.pt .*No space left on device"):
-        checkpoint.save(tmp_path, 2, state(2), OneLearner())
+        save_step(tmp_path, 2, state(2))
     assert checkpoint.newest(tmp_path, pytest.fail).step == 1
 
 
 def saved_by_learners(folder: Path, states: list[dict]) -> Manifest:
     files = {}
     for rank, each in enumerate(states):
-        path = folder / checkpoint.file_name(rank)
+        path = folder / file_name(rank)
         torch.save(each, path)
         files[path.name] = (path.stat().st_size, checkpoint.sha256(path))
     (folder / "manifest.json").write_text(json.dumps({"step": 9, "learners": len(states), "files": files}))
@@ -163,14 +164,14 @@ def saved_by_learners(folder: Path, states: list[dict]) -> Manifest:
 def test_export_takes_a_folder_inside_of_a_run(tmp_path, monkeypatch, place, step):
     for saved in (1, 2):
         model = {"w": torch.tensor(float(saved))}
-        checkpoint.save(tmp_path / "checkpoints", saved, {"algorithm": {"model": model}}, OneLearner())
+        save_step(tmp_path / "checkpoints", saved, {"algorithm": {"model": model}})
     monkeypatch.setattr(sys, "argv", ["export", str(tmp_path / place), str(tmp_path / "model.pt")])
     export.main()
     assert torch.load(tmp_path / "model.pt") == {"w": step}
 
 
 def test_export_ignores_a_file_of_the_user_that_is_named_like_a_checkpoint(tmp_path, monkeypatch):
-    (folder := checkpoint.folder_of(tmp_path / "checkpoints", 9)).mkdir(parents=True)
+    (folder := folder_of(tmp_path / "checkpoints", 9)).mkdir(parents=True)
     saved_by_learners(folder, [{"algorithm": {"model": {"w": torch.ones(1)}}}])
     torch.save({"w": torch.zeros(1)}, tmp_path / "checkpoint-5.pt")
     monkeypatch.setattr(sys, "argv", ["export", str(tmp_path), str(tmp_path / "model.pt")])
@@ -196,7 +197,7 @@ def test_the_mean_of_a_checkpoint_is_that_of_weights_and_moments(tmp_path):
         }
         states.append({"algorithm": algorithm, "random": {"python": ()}, "seconds": 2.0})
     manifest = saved_by_learners(tmp_path, states)
-    mean = checkpoint.load_mean(manifest, OneLearner())
+    mean = checkpoint.load_mean(Found(manifest), OneLearner())
     assert mean.keys() == {"algorithm", "seconds"}
     assert mean["algorithm"]["model"]["w"].item() == pytest.approx(5.0)
     assert torch.equal(checkpoint.mean_model(manifest)["w"], mean["algorithm"]["model"]["w"])
@@ -223,7 +224,7 @@ def test_learners_without_state_for_a_parameter_take_no_part_in_its_mean(tmp_pat
     """Under AD-PSGD a slow learner may not have taken a step yet."""
     one, two = {"state": {}, "a": None}, {"state": {0: torch.tensor([2.0])}, "a": torch.tensor([3.0])}
     for first, second in ((one, two), (two, one)):
-        assert checkpoint.load_mean(saved_by_learners(tmp_path, [first, second]), OneLearner()) == two
+        assert checkpoint.load_mean(Found(saved_by_learners(tmp_path, [first, second])), OneLearner()) == two
 
 
 class RunsCode:
@@ -270,7 +271,7 @@ KINDS = {
 
 
 def weights(folder: Path, step: int, rank: int) -> dict:
-    manifest = Manifest.read(checkpoint.folder_of(folder / "checkpoints", step))
+    manifest = Manifest.read(folder_of(folder / "checkpoints", step))
     return checkpoint.read(manifest, rank)["algorithm"]["model"]
 
 
@@ -333,7 +334,7 @@ def test_a_run_may_end_without_a_checkpoint_and_is_not_repeated(mpirun, tmp_path
     options = "--synthetic", "--max-steps=3", "--set=checkpoint_at_end=false"
     run = [TRAIN, *options, "--resume=auto", "--output", tmp_path]
     mpirun(1, *run)
-    assert not checkpoint.folders(tmp_path / "checkpoints")
+    assert not folders(tmp_path / "checkpoints")
     assert '"train_loss"' in (tmp_path / "metrics.jsonl").read_text()
     assert "has already ended" in mpirun(1, *run).stdout
 
@@ -475,7 +476,7 @@ def wait_for(condition, seconds: float = HUNG) -> None:
 )
 def test_ranks_resume_from_their_own_states_unless_learners_are_mixed(tmp_path, members, fits_whole, fits_sharded):
     for is_sharded, expected in [(False, fits_whole), (True, fits_sharded)]:
-        saved = checkpoint.Manifest(tmp_path, 1, 4, {}, {}, members=[[0, 1], [2, 3]], is_sharded=is_sharded)
+        saved = Manifest(tmp_path, 1, 4, {}, {}, members=[[0, 1], [2, 3]], is_sharded=is_sharded)
         assert saved.fits(members) == expected
 
 

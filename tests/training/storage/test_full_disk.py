@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from support.checkpoints import OneLearner, save_steps, state
+from support.checkpoints import save_step, save_steps, state
 
 from benchmarks.cv.mnist_task import MnistTask
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, write_state
@@ -16,6 +16,7 @@ from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.startup import disk
 from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.manifest import MANIFEST, file_name, folder_of, folders, step_of
 from horovod_dpsgd.training.storage.export import saved_model
 
 
@@ -45,7 +46,7 @@ def test_training_continues_after_a_failed_save(trainer, tmp_path, monkeypatch, 
     fail_in_step(3, monkeypatch)
     monkeypatch.setattr(trainer.state.log._events, "add_scalar", no_space)
     assert trainer.train()["steps"] == 4
-    assert sorted(map(checkpoint.step_of, tmp_path.glob("checkpoints/*"))) == [2, 4]
+    assert sorted(map(step_of, tmp_path.glob("checkpoints/*"))) == [2, 4]
     said = capsys.readouterr().out
     assert "step 3 is not saved" in said and "checkpoint after step 2 (saved in" in said
 
@@ -73,10 +74,10 @@ def test_a_run_whose_model_is_not_saved_has_no_result(trainer, tmp_path, monkeyp
 def test_the_final_mean_does_not_replace_a_checkpoint_that_cannot_be_read(tmp_path):
     save_steps(tmp_path, 1)
     last = checkpoint.newest(tmp_path, print)
-    (last.folder / checkpoint.MANIFEST).write_text("")
+    (last.folder / MANIFEST).write_text("")
     with pytest.raises(CheckpointError, match="cannot be read"):
         checkpoint.save_mean(last, dict)
-    assert (last.folder / checkpoint.file_name(0)).exists()
+    assert (last.folder / file_name(0)).exists()
 
 
 def test_the_last_good_checkpoint_outlives_a_newer_damaged_one(tmp_path, monkeypatch):
@@ -84,7 +85,7 @@ def test_the_last_good_checkpoint_outlives_a_newer_damaged_one(tmp_path, monkeyp
     (tmp_path / "step-00000002/learner-000.pt").unlink()
     monkeypatch.setattr(checkpoint, "write_state", no_space)
     with pytest.raises(CheckpointError):
-        checkpoint.save(tmp_path, 3, state(3), OneLearner(), keep=2, last_good=tmp_path / "step-00000001")
+        save_step(tmp_path, 3, state(3), keep=2, last_good=tmp_path / "step-00000001")
     assert checkpoint.newest(tmp_path, print).step == 1
 
 
@@ -117,6 +118,6 @@ def test_an_old_checkpoint_that_cannot_be_deleted_blocks_no_save(tmp_path, obsta
     else:
         monkeypatch.setattr(shutil, "rmtree", busy)
     for step in (3, 4):
-        checkpoint.save(folder, step, state(step), OneLearner(), 2, last_good=checkpoint.folder_of(folder, step - 1))
-    assert list(map(checkpoint.step_of, checkpoint.folders(folder))) == ([4, 3, 1] if obstacle == "link" else [4, 3])
+        save_step(folder, step, state(step), keep=2, last_good=folder_of(folder, step - 1))
+    assert list(map(step_of, folders(folder))) == ([4, 3, 1] if obstacle == "link" else [4, 3])
     assert caplog.text.count(f"the old checkpoint {old} is not deleted") == 1

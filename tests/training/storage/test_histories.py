@@ -29,7 +29,7 @@ from horovod_dpsgd.system import files, mounts
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.training.storage import going_back
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, proof, search
-from horovod_dpsgd.training.storage.checkpoints.manifest import Lineage
+from horovod_dpsgd.training.storage.checkpoints.manifest import Lineage, Manifest, folder_of, folders, step_of
 
 STARTS = 8
 own_disk = threading.local()
@@ -83,11 +83,11 @@ class Start:
             with going_back.setting_aside(folder, result, disks):
                 pass
             step, last_good, lineage = found.step, found.folder, found.lineage
-            if found.fits(members):
+            if result.fits(members):
                 assert checkpoint.read(found, learners.rank)["step"] == step
             else:
                 assert self.may_average
-                assert checkpoint.load_mean(found, learners)["step"] == step
+                assert checkpoint.load_mean(result, learners)["step"] == step
                 lineage = learners.broadcast(Lineage.new(lineage.run))
         self.resumed = step
         for save in range(self.saves):
@@ -96,8 +96,9 @@ class Start:
             step += 10
             state = {"step": torch.tensor(float(step))}
             with suppress(CheckpointError):  # a run trains on
-                keys = {"last_good": last_good, "disks": disks, "lineage": lineage}
-                last_good = checkpoint.save(folder, step, state, learners, self.keep, **keys)
+                planned = Manifest(folder_of(folder, step), step, learners.size, lineage=lineage)
+                checkpoint.save(planned, state, disks, keep=self.keep, last_good=last_good)
+                last_good = planned.folder
             assert own_disk.is_full or held(folder) >= step, "another disk's failure must not cost this one its part"
             learners.barrier()
 
@@ -184,7 +185,7 @@ def test_a_host_that_was_away_does_not_undo_going_back(tmp_path):
     assert resume(["host1", "host2"], saves=1, step=10) == 20
     assert resume(["host2"], saves=0) == 30
     for host in ("host1", "host2"):
-        assert list(map(checkpoint.step_of, checkpoint.folders(tmp_path / host / "abandoned-1"))) == [40, 30, 20]
+        assert list(map(step_of, folders(tmp_path / host / "abandoned-1"))) == [40, 30, 20]
 
 
 def test_a_part_is_not_given_up_for_a_checkpoint_of_other_hosts_of_the_same_names(tmp_path):

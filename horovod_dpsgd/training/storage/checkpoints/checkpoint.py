@@ -36,60 +36,46 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.storage import frozen_base, upgrade
 from horovod_dpsgd.training.storage.checkpoints import learner_tensors, search, state_means
 from horovod_dpsgd.training.storage.checkpoints.failures import Failures
-from horovod_dpsgd.training.storage.checkpoints.manifest import MANIFEST as MANIFEST
-from horovod_dpsgd.training.storage.checkpoints.manifest import MEAN as MEAN
-from horovod_dpsgd.training.storage.checkpoints.manifest import NO_LINEAGE, Lineage
-from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest as Manifest
-from horovod_dpsgd.training.storage.checkpoints.manifest import file_name as file_name
-from horovod_dpsgd.training.storage.checkpoints.manifest import folder_of as folder_of
-from horovod_dpsgd.training.storage.checkpoints.manifest import folders as folders
-from horovod_dpsgd.training.storage.checkpoints.manifest import step_of as step_of
+from horovod_dpsgd.training.storage.checkpoints.manifest import MEAN, Manifest, file_name, folders, step_of
 
 ShardWriter = Callable[[Path], list[Path]]
 
 
 def save(
-    folder: Path,
-    step: int,
+    planned: Manifest,
     state: dict[str, Any],
-    learners: Learners,
+    disks: Disks,
+    *,
     keep: int = 0,
-    data: dict[str, float] | None = None,
-    is_temporary: bool = False,
-    members: list[list[int]] | None = None,
-    write_shards: ShardWriter | None = None,
     last_good: Path | None = None,
-    disks: Disks | None = None,
-    lineage: Lineage = NO_LINEAGE,
-) -> Path:
-    """Write all learners' `state` as the checkpoint of `step`. Collective.
+    write_shards: ShardWriter | None = None,
+) -> None:
+    """Write the `state` of all ranks as a checkpoint. Collective.
 
     Waits however slow the file system is. If any rank cannot write, all raise CheckpointError. Nothing of this
     checkpoint stays on that rank's disk, but other disks keep their parts. To make room, the checkpoints that it
     replaces are deleted first, except for the last good one and the newest.
 
     Args:
+        planned: Its folder, and what its manifest says of the run. The files and the disks are added.
+        disks: The ranks, and which of them see the same folder.
         keep: How many checkpoints to keep (see `retention`).
-        is_temporary: Whether this one is temporary (see `retention`).
-        data: The fingerprint of the data set.
-        members: The ranks of each learner.
-        write_shards: Writes a sharded model into the checkpoint's folder, and returns this rank's files. Collective.
         last_good: The checkpoint that the run has last saved or loaded. Newer ones may be damaged.
-        disks: Which ranks see the same `folder`. By default all do.
-        lineage: The run and the branch that it belongs to.
+        write_shards: Writes a sharded model into the checkpoint's folder, and returns this rank's files. Collective.
     """
-    learners = learners.without_timeout()
-    disks = disks or Disks.shared(learners)
-    final = folder_of(folder, step)
+    learners = disks.learners
+    final = planned.folder
+    folder = final.parent
     unfinished = _unfinished(final)
     own_file = unfinished / file_name(learners.rank)
     failures = Failures(disks)
 
     def older() -> list[Path]:
-        return [path for path in folders(folder) if step_of(path) < step]  # later ones were skipped by the resume
+        # Later ones were skipped by the resume
+        return [path for path in folders(folder) if step_of(path) < planned.step]
 
     def delete_surplus(*spared: Path | None) -> None:
-        for path in retention.surplus({path: _is_temporary(path) for path in older()}, keep, is_temporary):
+        for path in retention.surplus({path: _is_temporary(path) for path in older()}, keep, planned.is_temporary):
             if path not in spared:
                 _delete(path)
 
@@ -106,8 +92,7 @@ def save(
     failures.attempt_by_keepers(begin)
     failures.attempt(partial(write_state, own_file, state | {"random": _random_state()}))
     written = learners.gather(failures.attempt(write_others))
-    layout = members, write_shards is not None, _described(disks)
-    manifest = Manifest(unfinished, step, learners.size, {}, data or {}, is_temporary, *layout, lineage=lineage)
+    manifest = replace(planned, folder=unfinished, is_sharded=write_shards is not None, disks=_described(disks))
     _write_manifests(manifest, written, failures)
     failures.attempt_by_keepers(partial(_put_in_place, unfinished, final))
     # Only now, because an exact resume needs a step that every disk has
@@ -117,7 +102,6 @@ def save(
             shutil.rmtree(unfinished, ignore_errors=True)  # on a disk that has become read-only, the next save does it
         learners.barrier("the end of a checkpoint")  # or another rank could end the job before that
         raise failures.error()
-    return final
 
 
 def _write_manifests(manifest: Manifest, written: list[dict[str, tuple[int, str]]], failures: Failures) -> None:
@@ -144,7 +128,7 @@ def save_mean(last: Manifest, make_mean: Callable[[], dict[str, Any]]) -> None:
         ranks = Manifest.read(last.folder).ranks_here()
     except ValueError as error:  # an error of NFS may pass, so the checkpoint must stay
         raise CheckpointError(f"{last.folder}: {error}") from error
-    if len(ranks) < last.learners:
+    if len(ranks) < last.world_size:
         write_state(last.folder / MEAN, make_mean())
 
 
@@ -153,7 +137,7 @@ def _save_only_mean(last: Manifest, mean: dict[str, Any]) -> None:
     try:
         unfinished.mkdir(parents=True, exist_ok=True)
         write_state(unfinished / MEAN, mean)
-        replace(last, folder=unfinished, files={}, unsaved=tuple(range(last.learners))).write()
+        replace(last, folder=unfinished, files={}, unsaved=tuple(range(last.world_size))).write()
         _put_in_place(unfinished, last.folder)
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
@@ -226,7 +210,7 @@ def load(manifest: Manifest, learners: Learners) -> dict[str, Any]:
     return state
 
 
-def load_mean(manifest: Manifest, learners: Learners, on_each_host: bool = False) -> dict[str, Any]:
+def load_mean(found: search.Found, learners: Learners, on_each_host: bool = False) -> dict[str, Any]:
     """Return the mean of all states in a checkpoint, for any number of learners. Collective.
 
     Weights and optimizer state are averaged. Entries that are not floating-point tensors (counters, names) are learner
@@ -237,15 +221,16 @@ def load_mean(manifest: Manifest, learners: Learners, on_each_host: bool = False
         on_each_host: Whether each host reads all files, so that nothing is sent between hosts. Otherwise the job's
             ranks divide the files. Either way they add their parts up in float64.
     """
+    manifest = found.manifest
     readers = learners.without_timeout()
     group = readers
-    ranks: Iterable[int] = range(learners.rank, manifest.learners, learners.size)
-    if manifest.readable:
-        ranks = _ranks_to_read(manifest.readable, learners.rank)
+    ranks: Iterable[int] = range(learners.rank, manifest.world_size, learners.size)
+    if found.readable:
+        ranks = _ranks_to_read(found.readable, learners.rank)
     elif on_each_host:
         group = readers.on_node()
         parts = min(Counter(learners.node_of).values())  # equally many on all hosts, so that they round alike
-        ranks = range(group.rank, manifest.learners, parts) if group.rank < parts else []
+        ranks = range(group.rank, manifest.world_size, parts) if group.rank < parts else []
     saved = (without_anchors(read(manifest, rank)) for rank in ranks)
     states = ({key: part for key, part in state.items() if key != "random"} for state in saved)
     means, counts = readers.all_or_none(partial(state_means.of_states, states), "reading a checkpoint")
@@ -272,14 +257,14 @@ def mean_model(manifest: Manifest, *others: Manifest) -> dict[str, torch.Tensor]
         return _mean_of_shards(manifest)
     parts = (manifest, *others)
     part_of = _part_of_each_rank(parts)
-    with_mean = _with_stored_mean(parts) if len(part_of) < manifest.learners else None
+    with_mean = _with_stored_mean(parts) if len(part_of) < manifest.world_size else None
     if with_mean:
         return _read_mean(with_mean)
     ranks = sorted(part_of)
-    if len(ranks) < manifest.learners:
+    if len(ranks) < manifest.world_size:
         say(
             f"warning: {manifest.folder} lacks the files of {manifest.hosts_beside(ranks)}, so this is the mean of "
-            f"only {len(ranks)} of {manifest.learners} ranks. For the mean of all, copy those files into it"
+            f"only {len(ranks)} of {manifest.world_size} ranks. For the mean of all, copy those files into it"
         )
     states = (read(part_of[rank], rank, with_base=rank == ranks[0]) for rank in ranks)
     means, _ = state_means.of_states(state["algorithm"]["model"] for state in states)
@@ -288,7 +273,7 @@ def mean_model(manifest: Manifest, *others: Manifest) -> dict[str, torch.Tensor]
 
 def ranks_in_mean(*parts: Manifest) -> int:
     """Return how many ranks the `mean_model` of these parts of a checkpoint averages."""
-    return parts[0].learners if _with_stored_mean(parts) else len(_part_of_each_rank(parts))
+    return parts[0].world_size if _with_stored_mean(parts) else len(_part_of_each_rank(parts))
 
 
 def left_out(manifest: Manifest) -> dict[str, int]:

@@ -56,29 +56,28 @@ NO_LINEAGE = Lineage()
 
 @dataclass(frozen=True)
 class Manifest:
-    """The manifest of a checkpoint.
+    """What a checkpoint's manifest stores, and the `folder` that has it.
 
     Attributes:
-        learners: The number of ranks that have saved it.
+        world_size: The number of ranks that have saved it.
         files: Size in bytes and SHA-256 by file name.
         data: The data set's fingerprint.
+        is_temporary: See `retention`.
         members: The ranks of each learner, or None if that was not recorded.
         is_sharded: Whether the ranks of a learner have sharded its model.
         disks: The host and the ranks of each folder that got a part of the files. None if one folder got all.
         unsaved: The ranks whose disks have failed when it was saved. `files` lacks theirs.
-        readable: For each rank of the job that has found it, the saved ranks whose files it can read. None: all.
     """
 
     folder: Path = field(compare=False)
     step: int
-    learners: int
-    files: dict[str, tuple[int, str]]
-    data: dict[str, Any]
+    world_size: int
+    files: dict[str, tuple[int, str]] = field(default_factory=dict)
+    data: dict[str, Any] = field(default_factory=dict)
     is_temporary: bool = False
     members: list[list[int]] | None = None
     is_sharded: bool = False
     disks: list[tuple[str, list[int]]] | None = None
-    readable: list[list[int]] | None = None
     lineage: Lineage = NO_LINEAGE
     unsaved: tuple[int, ...] = ()
 
@@ -87,38 +86,36 @@ class Manifest:
         """Read a checkpoint's manifest. Raises ValueError if it is missing or damaged, and DataError if too new."""
         try:
             keys = upgrade.manifest(json.loads((folder / MANIFEST).read_text()), folder)
-            files = {str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()}
-            step = int(keys["step"])
-            learners = int(keys["learners"])
-            data = dict(keys["data"])
-            disks = keys["disks"] and [(str(host), list(ranks)) for host, ranks in keys["disks"]]
-            layout = keys["members"], keys["sharded"], disks
-            manifest = cls(folder, step, learners, files, data, keys["temporary"], *layout)
-            manifest = replace(manifest, lineage=Lineage(**keys["lineage"]), unsaved=tuple(keys["unsaved"]))
+            manifest = cls(
+                folder=folder,
+                step=int(keys["step"]),
+                world_size=int(keys["learners"]),
+                files={str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()},
+                data=dict(keys["data"]),
+                is_temporary=keys["temporary"],
+                members=keys["members"],
+                is_sharded=keys["sharded"],
+                disks=keys["disks"] and [(str(host), list(ranks)) for host, ranks in keys["disks"]],
+                lineage=Lineage(**keys["lineage"]),
+                unsaved=tuple(keys["unsaved"]),
+            )
         except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
             raise ValueError(f"{MANIFEST} cannot be read ({type(error).__name__}: {error})") from error
-        own_files = {name for name in files if not SHARD_FILE.fullmatch(name)}
-        if own_files != {file_name(rank) for rank in range(manifest.learners) if rank not in manifest.unsaved}:
-            raise ValueError(f"{MANIFEST} does not name the files of {manifest.learners} ranks")
+        own_files = {name for name in manifest.files if not SHARD_FILE.fullmatch(name)}
+        if own_files != {file_name(rank) for rank in range(manifest.world_size) if rank not in manifest.unsaved}:
+            raise ValueError(f"{MANIFEST} does not name the files of {manifest.world_size} ranks")
         return manifest
 
     def write(self) -> None:
         """Write the manifest into its folder. Raises OSError."""
-        about = {"format": FORMAT, "step": self.step, "learners": self.learners, "temporary": self.is_temporary}
+        about = {"format": FORMAT, "step": self.step, "learners": self.world_size, "temporary": self.is_temporary}
         layout = {"data": self.data, "members": self.members, "sharded": self.is_sharded, "disks": self.disks}
         keys = {**about, "lineage": self.lineage._asdict(), **layout, "unsaved": self.unsaved, "files": self.files}
         write_whole(self.folder / MANIFEST, json.dumps(keys, indent=1) + "\n")
 
-    @property
-    def is_complete(self) -> bool:
-        """Whether the job that has found it can read the file of every rank."""
-        return len(self.ranks_in_job()) == self.learners
-
     def fits(self, members: list[list[int]]) -> bool:
-        """Return whether each rank of a job can resume from its own state. `members` are the ranks of each learner."""
-        if self.learners != sum(map(len, members)):
-            return False
-        if self.ranks_without_own_file():
+        """Return whether it has a state for each rank of a job. `members` are the ranks of each of its learners."""
+        if self.world_size != sum(map(len, members)):
             return False
         if self.members is None:
             return True
@@ -133,20 +130,10 @@ class Manifest:
     def ranks_here(self) -> list[int]:
         """Return the ranks whose files belong into this folder: those of every disk of which it has any."""
         if not self.disks:
-            return [rank for rank in range(self.learners) if rank not in self.unsaved]
+            return [rank for rank in range(self.world_size) if rank not in self.unsaved]
         names = {path.name for path in self.folder.glob("*")} & self.files.keys()
         present = [ranks for _, ranks in self.disks if names & set(map(file_name, ranks))]
         return sorted(chain.from_iterable(present))
-
-    def ranks_in_job(self) -> list[int]:
-        """Return the ranks whose files some rank of the job can read."""
-        if self.readable is None:
-            return list(range(self.learners))
-        return sorted(set(chain.from_iterable(self.readable)))
-
-    def ranks_without_own_file(self) -> list[int]:
-        """Return the ranks of the job whose disks lack the files of their numbers."""
-        return [rank for rank, saved in enumerate(self.readable or ()) if rank not in saved]
 
     def hosts_beside(self, ranks: Collection[int]) -> str:
         """Name the hosts that have saved other ranks than these."""

@@ -12,6 +12,7 @@ from horovod_dpsgd.job.disks import Disks
 from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.checkpoint_files import CheckpointError
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, search
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest, folder_of
 
 SHARED_ADVICE = "If it is a mounted bucket, turn off its cache of listings, or give each host a folder on its own disk"
 
@@ -23,9 +24,9 @@ def prove(folder: Path, disks: Disks) -> None:
     scratch = folder / learners.broadcast(f".step-trial-{secrets.token_hex(8)}.partial")
     remarks: list[str] = []
     try:
-        checkpoint.save(scratch, 0, {}, learners, disks=disks)
+        checkpoint.save(Manifest(folder_of(scratch, 0), 0, learners.size), {}, disks)
         found = search.find(scratch, disks, remarks.append)
-        if not found or found.manifest.ranks_without_own_file():
+        if not found or found.ranks_without_own_file():
             raise DataError("a checkpoint that was just saved is not found")
     except (CheckpointError, DataError) as error:
         problem = f"checkpoints do not work in {folder}: {'; '.join([*remarks, str(error)])}"

@@ -25,16 +25,37 @@ Say = Callable[[str], None]
 
 
 class Found(NamedTuple):
-    """The checkpoint to resume from.
+    """The checkpoint to resume from, as one job sees it.
 
     Attributes:
+        readable: For each rank of the job, the saved ranks whose files it can read. None if each can read all.
         abandoned: The later ones from which the user has gone back.
         goes_back: Whether the run goes back to it now, and has not done so in an earlier start.
     """
 
     manifest: Manifest
-    abandoned: tuple[Held, ...]
-    goes_back: bool
+    readable: list[list[int]] | None = None
+    abandoned: tuple[Held, ...] = ()
+    goes_back: bool = False
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the job can read the file of every rank."""
+        return len(self.ranks_in_job()) == self.manifest.world_size
+
+    def fits(self, members: list[list[int]]) -> bool:
+        """Return whether each rank can resume from its own state. `members` are the ranks of each learner."""
+        return self.manifest.fits(members) and not self.ranks_without_own_file()
+
+    def ranks_in_job(self) -> list[int]:
+        """Return the ranks whose files some rank of the job can read."""
+        if self.readable is None:
+            return list(range(self.manifest.world_size))
+        return sorted(set(chain.from_iterable(self.readable)))
+
+    def ranks_without_own_file(self) -> list[int]:
+        """Return the ranks of the job whose disks lack the files of their numbers."""
+        return [rank for rank, saved in enumerate(self.readable or ()) if rank not in saved]
 
 
 class _Listed(NamedTuple):
@@ -58,7 +79,7 @@ def for_job(
     """
     found = find(folder, disks, say, may_average, step)
     if found and not may_average:
-        problem = _misfit(found.manifest, disks.learners, members)
+        problem = _misfit(found, disks.learners, members)
         if problem:
             who_has_what = _who_has_what(_list_disks(folder, disks), disks)
             advice = "--resume-average starts them from the mean"
@@ -66,13 +87,14 @@ def for_job(
     return found
 
 
-def _misfit(manifest: Manifest, ranks: Learners, members: list[list[int]]) -> str:
-    if manifest.learners != ranks.size:
-        savers = "one rank" if manifest.learners == 1 else f"{manifest.learners} ranks"
+def _misfit(found: Found, ranks: Learners, members: list[list[int]]) -> str:
+    manifest = found.manifest
+    if manifest.world_size != ranks.size:
+        savers = "one rank" if manifest.world_size == 1 else f"{manifest.world_size} ranks"
         return f"was saved by {savers}, but this job has {ranks.size}:"
-    if manifest.is_sharded and not manifest.fits(members):
+    if manifest.is_sharded and not found.fits(members):
         return f"was sharded over the ranks {manifest.members}, but this job groups its ranks differently:"
-    for rank in manifest.ranks_without_own_file():
+    for rank in found.ranks_without_own_file():
         return (
             f"has no file of rank {rank} on {ranks.hosts[rank]}. To resume exactly, list the hosts in their "
             "earlier order, or copy the file there. Otherwise"
@@ -103,24 +125,27 @@ def find(folder: Path, disks: Disks, say: Say, may_average: bool = False, step: 
     if not chosen:
         return None
     goes_back = all(each.rewinds != chosen.rewinds for each in held)
-    newest = _manifest(chosen, folder, disks)
+    found = _as_job_sees(chosen, folder, disks)._replace(abandoned=chosen.abandoned, goes_back=goes_back)
     if chosen.is_complete:
-        return Found(newest, chosen.abandoned, goes_back)
+        return found
 
-    missing = f"no host of this job has the files of {newest.hosts_beside(newest.ranks_in_job())}"
-    rest = f"the mean of the other {len(newest.ranks_in_job())} of its {newest.learners} ranks"
+    newest = found.manifest
+    missing = f"no host of this job has the files of {newest.hosts_beside(found.ranks_in_job())}"
+    rest = f"the mean of the other {len(found.ranks_in_job())} of its {newest.world_size} ranks"
     if may_average:
         say(f"warning: {newest.folder} is incomplete: {missing}. The run resumes from {rest}")
-        return Found(newest, chosen.abandoned, goes_back)
+        return found
 
     # Saves that have failed on a disk may have gone on for days
     if not (newest.unsaved or goes_back):
         earlier = [each if each.step < newest.step else replace(each, is_intact=False) for each in held]
         with suppress(NoneIntact):
-            before = _manifest(cast(Chosen, choose_checked(earlier, disks.learners.hosts, damaged)), folder, disks)
-            if before.is_complete and (before.lineage.branch, before.disks) == (newest.lineage.branch, newest.disks):
+            previous = cast(Chosen, choose_checked(earlier, disks.learners.hosts, damaged))
+            before = _as_job_sees(previous, folder, disks)
+            is_same_branch = before.manifest.lineage.branch == newest.lineage.branch
+            if before.is_complete and is_same_branch and before.manifest.disks == newest.disks:
                 say(f"checkpoint {newest.folder} is skipped: {missing}")
-                return Found(before, chosen.abandoned, goes_back)
+                return before._replace(abandoned=chosen.abandoned)
     advice = "" if newest.unsaved else "To resume exactly, copy the run folder of each host to its replacement. "
     raise DataError(
         f"{_who_has_what(held, disks)}{newest.folder} is incomplete: {missing}. {advice}"
@@ -167,7 +192,7 @@ def _list(folder: Path, disk: int) -> list[_Listed]:
             continue
         lineage = manifest.lineage
         digest = hashlib.sha256(repr(replace(manifest, folder=Path())).encode()).digest()
-        held = replace(held, ranks=frozenset(manifest.ranks_here()), size=manifest.learners, save=digest)
+        held = replace(held, ranks=frozenset(manifest.ranks_here()), size=manifest.world_size, save=digest)
         held = replace(held, run=lineage.name, rewinds=lineage.rewinds)
         listed.append(_Listed(held, has_own_name=bool(lineage.branch)))
     return listed
@@ -215,13 +240,14 @@ def _damaged_disks(folder: Path, held: list[Held], disks: Disks, say: Say, step:
     return set(problems)
 
 
-def _manifest(chosen: Chosen, folder: Path, disks: Disks) -> Manifest:
+def _as_job_sees(chosen: Chosen, folder: Path, disks: Disks) -> Found:
     """Return the manifest of the choice, with the files that each rank of the job can read. Collective."""
     first = chosen.first
     by_disk = disks.by_keepers(lambda: Manifest.read(first.path) if disks.learners.rank == first.disk else None)
     manifest = cast(Manifest, by_disk[first.disk])
+    manifest = replace(manifest, folder=folder_of(folder, first.step), lineage=manifest.lineage.after(chosen.rewinds))
     ranks_on = {part.disk: sorted(part.ranks) for part in chosen.parts}
     readable = [ranks_on.get(keeper, []) for keeper in disks.keeper_of]
-    if any(len(ranks) < manifest.learners for ranks in readable):
-        manifest = replace(manifest, readable=readable)
-    return replace(manifest, folder=folder_of(folder, first.step), lineage=manifest.lineage.after(chosen.rewinds))
+    if all(len(ranks) == manifest.world_size for ranks in readable):
+        return Found(manifest)
+    return Found(manifest, readable)

@@ -14,7 +14,7 @@ from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.storage import best_model, earlier_code, frozen_base, run_folder
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, script_checkpoint
-from horovod_dpsgd.training.storage.checkpoints.checkpoint import Manifest
+from horovod_dpsgd.training.storage.checkpoints.manifest import MANIFEST, MEAN, Manifest, folder_of, folders
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 PARTIAL = (
@@ -48,7 +48,7 @@ class SavedModel:
         """Return a name that no other run has, not even a later one in the same folder, if its checkpoints have one."""
         if self.run is None:
             return self.script_run
-        for folder in checkpoint.folders(self.run / "checkpoints"):
+        for folder in folders(self.run / "checkpoints"):
             with suppress(ValueError):  # `load` reports a damaged checkpoint
                 return Manifest.read(folder).lineage.name or _name_of_folder(self.run)
         for path in self.run.glob("checkpoints/*.pt"):
@@ -82,9 +82,9 @@ def load(places: list[Path], step: int | None = None, best: bool = False, may_be
         return _best(first)
     if best:
         return _best(best_model.find([run_around(place) for place in places]))
-    if not checkpoint.folders(run / "checkpoints") and not _has_manifest(first):
-        folders = [path / "checkpoints" if _is_elastic(path) else path for path in places]
-        saved = script_checkpoint.find(folders, step, run if _is_elastic(run) else None)
+    if not folders(run / "checkpoints") and not _has_manifest(first):
+        searched = [path / "checkpoints" if _is_elastic(path) else path for path in places]
+        saved = script_checkpoint.find(searched, step, run if _is_elastic(run) else None)
         if saved:
             if saved.lacking:
                 lack = f"lacks the files of {saved.lacking}"
@@ -97,13 +97,13 @@ def load(places: list[Path], step: int | None = None, best: bool = False, may_be
     parts = _parts(places, step)
     manifest = parts[0]
     ranks = checkpoint.ranks_in_mean(*parts)
-    whose = "the model" if manifest.learners == 1 else f"the mean model of {ranks} ranks"
-    if ranks < manifest.learners:
+    whose = "the model" if manifest.world_size == 1 else f"the mean model of {ranks} ranks"
+    if ranks < manifest.world_size:
         if not may_be_partial and _learners_differ(run, manifest):
             hosts = manifest.hosts_beside([rank for part in parts for rank in part.ranks_here()])
-            lack = f"lacks the files of {manifest.learners - ranks} of its {manifest.learners} ranks ({hosts})"
+            lack = f"lacks the files of {manifest.world_size - ranks} of its {manifest.world_size} ranks ({hosts})"
             raise UserError(PARTIAL.format(manifest.step, lack))
-        whose = f"the mean model of {ranks} of the {manifest.learners} ranks"
+        whose = f"the mean model of {ranks} of the {manifest.world_size} ranks"
     origin = f"{whose} after step {manifest.step}"
     return SavedModel(checkpoint.mean_model(*parts), checkpoint.left_out(manifest), manifest.step, run, origin)
 
@@ -118,18 +118,18 @@ def _learners_differ(run: Path, manifest: Manifest) -> bool:
 
 def _parts(places: list[Path], step: int | None) -> list[Manifest]:
     """Return the parts of a fixed group's checkpoint: that of `step`, or else the newest complete one."""
-    folders = [place if _has_manifest(place) else run_around(place) / "checkpoints" for place in places]
+    searched = [place if _has_manifest(place) else run_around(place) / "checkpoints" for place in places]
     if len(places) == 1:
-        return [_manifest(folders[0], step)]
-    if not any(_has_manifest(folder) or checkpoint.folders(folder) for folder in folders):
+        return [_manifest(searched[0], step)]
+    if not any(_has_manifest(folder) or folders(folder) for folder in searched):
         raise UserError(f"none of {', '.join(map(str, places))} holds a script's checkpoint")
     if step is None:
-        newest = [_manifest(folder, None) for folder in folders]
+        newest = [_manifest(folder, None) for folder in searched]
         chosen = choose([_held(disk, manifest) for disk, manifest in enumerate(newest)], list(map(str, places)))
         if chosen and chosen.is_complete:
             return _together([newest[part.disk] for part in chosen.parts])
         step = min(manifest.step for manifest in newest)  # only some hosts had finished the last save
-    return _together([_manifest(folder, step) for folder in folders])
+    return _together([_manifest(folder, step) for folder in searched])
 
 
 def _together(parts: list[Manifest]) -> list[Manifest]:
@@ -142,11 +142,11 @@ def _together(parts: list[Manifest]) -> list[Manifest]:
 
 
 def _held(disk: int, manifest: Manifest) -> Held:
-    has_mean = (manifest.folder / checkpoint.MEAN).exists()
-    ranks = frozenset(range(manifest.learners) if has_mean else manifest.ranks_here())
+    has_mean = (manifest.folder / MEAN).exists()
+    ranks = frozenset(range(manifest.world_size) if has_mean else manifest.ranks_here())
     branch = manifest.lineage.branch
     named_run = manifest.lineage.name if branch else ""  # without a branch, each checkpoint has a name of its own
-    return Held(disk, manifest.folder, manifest.step, named_run, ranks=ranks, size=manifest.learners, save=branch)
+    return Held(disk, manifest.folder, manifest.step, named_run, ranks=ranks, size=manifest.world_size, save=branch)
 
 
 def data_fingerprint(run: Path) -> dict[str, float]:
@@ -154,7 +154,7 @@ def data_fingerprint(run: Path) -> dict[str, float]:
     stored = run_folder.read_result(run).get("data_fingerprint")
     if stored:
         return dict(stored)
-    for folder in checkpoint.folders(run / "checkpoints"):
+    for folder in folders(run / "checkpoints"):
         with suppress(ValueError):  # `load` reports a damaged checkpoint
             return Manifest.read(folder).data
     for path in sorted(run.glob("checkpoints/*.pt"), reverse=True):
@@ -168,7 +168,7 @@ def run_around(path: Path) -> Path:
     if _is_best(path):
         return path.parents[1] if path.parent.name == run_folder.RECORDS else path.parent
     for folder in (path.resolve(), path.resolve().parent):
-        if folder.name == "checkpoints" and (_is_elastic(folder.parent) or checkpoint.folders(folder)):
+        if folder.name == "checkpoints" and (_is_elastic(folder.parent) or folders(folder)):
             return folder.parent
     return path
 
@@ -202,8 +202,8 @@ def _is_elastic(run: Path) -> bool:
 
 def _has_manifest(folder: Path) -> bool:
     """Return whether the folder is one checkpoint of a training command in a fixed group."""
-    has_weights = any(folder.glob("learner-[0-9][0-9][0-9].pt")) or (folder / checkpoint.MEAN).exists()
-    return has_weights and (folder / checkpoint.MANIFEST).exists()
+    has_weights = any(folder.glob("learner-[0-9][0-9][0-9].pt")) or (folder / MEAN).exists()
+    return has_weights and (folder / MANIFEST).exists()
 
 
 def _manifest(folder: Path, step: int | None) -> Manifest:
@@ -219,7 +219,7 @@ def _manifest(folder: Path, step: int | None) -> Manifest:
             raise UserError(f"{folder} holds no checkpoint")
         return newest
     try:
-        manifest = Manifest.read(folder if is_one or step is None else checkpoint.folder_of(folder, step))
+        manifest = Manifest.read(folder if is_one or step is None else folder_of(folder, step))
         problem = manifest.damage_of_model() if step in (None, manifest.step) else f"it is not of step {step}"
     except ValueError as error:
         raise UserError(str(error)) from error
