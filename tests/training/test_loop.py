@@ -22,6 +22,8 @@ from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.loop import Trainer
 from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.manifest import folders, step_of
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_folder import read_result
 
@@ -151,7 +153,7 @@ def train(learners, tmp_path):
         (folder := tmp_path / name).mkdir(exist_ok=True)
         recipe = recipe_file.load("overfits", PROGRAM.parent, keys)
         newest = checkpoint.newest(folder / "checkpoints", print)
-        with closing(Trainer(recipe, task or Overfits(), learners, folder, newest)) as trainer:
+        with closing(Trainer(recipe, task or Overfits(), learners, folder, newest and Found(newest))) as trainer:
             trainer.train()
         return folder
 
@@ -163,9 +165,9 @@ def test_the_default_clock_adds_one_checkpoint_to_those_that_were_asked_for(trai
     monkeypatch.setattr(Requests, "is_overdue", lambda _: True)
     monkeypatch.setattr(signals, "ROUND_SECONDS", 0)  # every third step then follows a request
     folder = train("run", checkpoint_minutes="auto", checkpoint_every=13, checkpoint_at_end=False, keep=keep)
-    assert list(map(checkpoint.step_of, checkpoint.folders(folder / "checkpoints"))) == [30, *steps]
+    assert list(map(step_of, folders(folder / "checkpoints"))) == [30, *steps]
     train("run", checkpoint_minutes="auto", max_steps=36, checkpoint_every=13, checkpoint_at_end=False, keep=keep)
-    assert list(map(checkpoint.step_of, checkpoint.folders(folder / "checkpoints"))) == [36, *steps]
+    assert list(map(step_of, folders(folder / "checkpoints"))) == [36, *steps]
 
 
 @pytest.mark.mpi

@@ -25,7 +25,8 @@ from horovod_dpsgd.training.startup.consistency import check_consistency
 from horovod_dpsgd.training.startup.seeded import TaskFactory
 from horovod_dpsgd.training.startup.task_checks import warn_once
 from horovod_dpsgd.training.storage import best_model, earlier_runs, going_back, other_disks, run_folder
-from horovod_dpsgd.training.storage.checkpoints import checkpoint, proof, search
+from horovod_dpsgd.training.storage.checkpoints import proof, search
+from horovod_dpsgd.training.storage.checkpoints.manifest import Manifest
 from horovod_dpsgd.training.storage.export import base_files, model_folder
 from horovod_dpsgd.training.storage.run_log import CONFIG
 from horovod_dpsgd.training.task import Task
@@ -65,7 +66,7 @@ def prepare(
     if args.resume_step is not None and not (goes_back or leader) and ranks.rank == 0:
         say(f"the run has gone back to step {args.resume_step} before, so it resumes from its newest checkpoint")
     if not leader:
-        keeps_learners = manifest is not None and manifest.fits(members(recipe, learners.node_of))
+        keeps_learners = found is not None and found.fits(members(recipe, learners.node_of))
         topology_choice.reopen_on_other_hosts(recipe, learners, keeps_learners)
     if any(disks.by_keepers(partial(_holds_run, folder)).values()):
         recipe.stored_run = folder
@@ -87,7 +88,7 @@ def prepare(
     with going_back.setting_aside(folder, found, disks):
         if not leader:
             _begin_on_disks(folder, recipe, disks)
-        trainer = Trainer(recipe, task, learners, folder, manifest, requests, disks, args.resume_step)
+        trainer = Trainer(recipe, task, learners, folder, found, requests, disks, args.resume_step)
     if recipe.amp:
         kernels.check_recurrent_layers(trainer.model, warn_once)
     disks.by_keepers(partial(base_files.store, folder, recipe))
@@ -152,7 +153,7 @@ def _check_resumable(task: Task) -> None:
         raise DataError(f"{task.resume_problem}: restore them, or start a new run on the present data with --init-from")
 
 
-def _has_ended(folder: Path, recipe: Recipe, task: Task, newest: checkpoint.Manifest | None, disks: Disks) -> bool:
+def _has_ended(folder: Path, recipe: Recipe, task: Task, newest: Manifest | None, disks: Disks) -> bool:
     """Return whether nothing is left to do for the run in `folder`, and if so print that. Collective."""
     total = recipe.total_steps(task.samples)
     by_disk = disks.by_keepers(partial(_ended_after, folder, total, newest, recipe.checkpoint_at_end))
@@ -167,7 +168,7 @@ def _has_ended(folder: Path, recipe: Recipe, task: Task, newest: checkpoint.Mani
     return steps is not None
 
 
-def _ended_after(folder: Path, total: int, newest: checkpoint.Manifest | None, saves_at_end: bool) -> int | None:
+def _ended_after(folder: Path, total: int, newest: Manifest | None, saves_at_end: bool) -> int | None:
     """Return after how many steps the run in `folder` has ended, or None if something is left to do.
 
     A run that diverged may have no checkpoint. A damaged result, or a last checkpoint that was lost, is made anew.
