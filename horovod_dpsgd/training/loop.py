@@ -17,7 +17,7 @@ from horovod_dpsgd.training.result import epochs_of, outcome_of, resources_of
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.startup import initial_model
 from horovod_dpsgd.training.step import TrainingStep
-from horovod_dpsgd.training.storage.checkpoints import checkpoint
+from horovod_dpsgd.training.storage.checkpoints.search import Found
 from horovod_dpsgd.training.storage.run_log import INTERRUPTED
 from horovod_dpsgd.training.task import Task
 
@@ -47,7 +47,7 @@ class Trainer:
         task: Task,
         learners: Learners,
         folder: Path,
-        resume_from: checkpoint.Manifest | None = None,
+        resume_from: Found | None = None,
         requests: Requests | None = None,
         disks: Disks | None = None,
         resume_step: int | None = None,
@@ -83,7 +83,7 @@ class Trainer:
         with coordinator.running():
             state.begin()
             state.log.say(messages.plan(state, coordinator))
-            if state.step == 0 and self._evaluates_at_start:
+            if state.step == 0 and self.task.evaluates_at_start:
                 self._evaluate_initial_model()
             for interval in coordinator.intervals():
                 for step, batch in interval:
@@ -139,11 +139,6 @@ class Trainer:
                 self._has_advised = True
 
     @property
-    def _evaluates_at_start(self) -> bool:
-        wanted = self.task.evaluates_at_start
-        return not callable(wanted) and bool(wanted)  # a task may have a method of this name
-
-    @property
     def _compared_part(self) -> str:
         """The samples on which all models of a run are compared. Only its result needs the whole held-out set."""
         return "interim" if self.task.interim_samples else "heldout"
@@ -175,7 +170,7 @@ class Trainer:
                 self.coordinator.keep_final_mean()
         self.coordinator.log_metrics(heldout.metrics())
         # The summary reports the final evaluation, but only `compared` is of the same samples as the initial one
-        if not is_final or (self._evaluates_at_start and compared is not heldout):
+        if not is_final or (self.task.evaluates_at_start and compared is not heldout):
             state.log.say(messages.evaluation(state, compared, is_best))
         return heldout
 
