@@ -1,8 +1,8 @@
-"""The number of the format in which runs and optimizer states are stored. docs/formats.md describes each format."""
+"""The number of the format in which runs and optimizer states are stored. See docs/formats.md."""
 
 from horovod_dpsgd.errors import DataError
 
-FORMAT = 26
+FORMAT = 27
 
 
 def check_known(found: object, origin: str) -> int:

@@ -11,24 +11,20 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable
+from itertools import chain
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from benchmarks.asr.loading import corpora
-from benchmarks.asr.loading.layouts import RecordedUtterance
-from benchmarks.asr.loading.prepared import FRAME_TYPES, PARTS, Manifest
+from benchmarks.asr.loading.prepared import FRAME_TYPES, Manifest
 from benchmarks.asr.loading.writing import PreparedWriter, summary
-from benchmarks.common.loading import rules
-from horovod_dpsgd.errors import DataError, RecipeError, UserError
+from horovod_dpsgd.errors import RecipeError, UserError
 from horovod_dpsgd.system import cgroups
 from horovod_dpsgd.terminal.command_line import RaisingParser, exit_on_user_error
 from horovod_dpsgd.terminal.installed import remedy
 from horovod_dpsgd.terminal.progress import bar, say, show
-
-Parts = dict[str, list[RecordedUtterance]]
 
 
 def parser() -> RaisingParser:
@@ -90,6 +86,7 @@ def _source(
 
 
 def from_audio(args: argparse.Namespace) -> Manifest:
+    from benchmarks.asr import migrate
     from benchmarks.asr.loading import audio
 
     if args.heldout_fraction is not None and not 0 < args.heldout_fraction < 1:
@@ -100,26 +97,14 @@ def from_audio(args: argparse.Namespace) -> Manifest:
         columns = {role: getattr(args, f"{role}_column") for role in corpora.COLUMNS}
         parts = corpora.find(args.train, args.heldout, args.heldout_fraction, columns)
         if (args.output / audio.MADE_FOR).exists():
-            candidates = _possible_splits(args, columns, parts)
+            earlier = migrate.earlier_splits(args.train, args.heldout, args.heldout_fraction, columns, parts)
+            candidates = chain([parts], earlier)
             begun = next((each for each in candidates if audio.was_begun(args.output, each, settings)), parts)
             if begun is not parts:
                 say(f"{args.output} keeps the split that it was begun with")
                 parts = begun
         corpora.check_audio(parts)
     return audio.prepare(args.output, parts, settings, args.processes, _title(args), args.frame_type)
-
-
-def _possible_splits(args: argparse.Namespace, columns: corpora.Chosen, parts: Parts) -> Iterator[Parts]:
-    """Yield `parts`, and then those with which an earlier release may have begun to prepare the corpus."""
-    yield parts
-    yield {name: parts[name] for name in PARTS}
-    if args.heldout_fraction:
-        yield corpora.earlier_split(args.train, args.heldout_fraction)
-    for earlier in (rules.FORMAT_25, rules.FORMAT_13, rules.FORMAT_12):
-        with suppress(DataError):  # what a release refused, it has not begun
-            found = corpora.find(args.train, args.heldout, args.heldout_fraction, columns, earlier)
-            yield found
-            yield {name: found[name] for name in PARTS}
 
 
 def from_kaldi(args: argparse.Namespace) -> Manifest:

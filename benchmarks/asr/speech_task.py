@@ -111,9 +111,8 @@ class SpeechTask(ChecksummedTask):
         self.samples = len(self.train)
 
         remark = say if may_fetch else say_nothing
-        if "unbounded_evaluations" not in recipe.legacy:
-            limit = self.options.interim_samples
-            self.interim_samples = interim.size(recipe, limit, len(self.chosen_heldout), "sub-sequences", remark)
+        limit = self.options.interim_samples
+        self.interim_samples = interim.size(recipe, limit, len(self.chosen_heldout), "sub-sequences", remark)
 
         self.record = DataRecord.load(recipe.stored_run)
         if self.record and self.prepared and self.record.heldout.digests.size:

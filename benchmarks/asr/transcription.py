@@ -85,8 +85,7 @@ class Transcription(Task):
         self.samples = len(parts.train)
         self.heldout_samples = len(parts.heldout)
         self.model_options = parse(ModelOptions, "model_options", recipe.model_options)
-        is_multilingual = self.whisper.generation.is_multilingual
-        self._trains_language = is_multilingual and "untrained_language_token" not in recipe.legacy
+        self._trains_language = self.whisper.generation.is_multilingual
         self._at_once = WINDOWS_AT_ONCE[recipe.device]
         self._decoder = Decoder(self.whisper, reader.options.pack)
         self._workers = _make_workers(recipe, reader.options.workers)

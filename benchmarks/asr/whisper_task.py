@@ -7,7 +7,7 @@ from pathlib import Path
 
 from torch import nn
 
-from benchmarks.asr import whisper_model
+from benchmarks.asr import migrate, whisper_model
 from benchmarks.asr.loading.transcribed import DataOptions, Parts, Reader
 from benchmarks.asr.transcription import Transcription
 from benchmarks.asr.whisper_model import Whisper
@@ -50,7 +50,7 @@ class WhisperTask(Transcription, RecordedTask):
         if self.record:
             parts = reader.recorded_parts(recipe.data_dir, self.record)
         else:
-            parts = reader.new_parts(recipe.data_dir, self._earlier, "leaky_splits" in recipe.legacy)
+            parts = reader.new_parts(recipe.data_dir, self._earlier, migrate.finds_speakers(recipe.stored_run))
         super().__init__(recipe, reader, parts)
         self.resume_problem = parts.resume_problem
         self.holds_out_test_split = (self.record or parts.record()).heldout.split == "test"

@@ -21,7 +21,7 @@ def candidates(
 
     Args:
         outputs: Which of the `sizes` is that of the output.
-        prefers_default: Whether to try the default of `num_classes` first, as runs up to version 0.8.0 used it.
+        prefers_default: Whether to try the default of `num_classes` first, as the weights to load have had it.
     """
     parameters = signature.parameters
     takes_all = any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())

@@ -88,10 +88,11 @@ class OwnNetwork:
         clashing = sizes.keys() & recipe.model_options.keys()
         if clashing:
             raise RecipeError(f"model_options: {', '.join(sorted(clashing))} cannot be set there")
+        prefers_default = _stored_choices(recipe).get("gets_num_classes") is False
         with self._code.explaining(f"it may take {', '.join(sizes)}, and must take the model_options"):
             self._signature = inspect.signature(self._code.load())
             self._candidates = network_arguments.candidates(
-                self._signature, sizes, outputs, recipe.model_options, prefers_default="unseeded_task" in recipe.legacy
+                self._signature, sizes, outputs, recipe.model_options, prefers_default
             )
         self._names_outputs = outputs in self._signature.parameters
 
@@ -281,7 +282,11 @@ class OwnNetwork:
                 write_whole(copy, content)
         network_source.write(network_loader.__name__, folder)
         network_source.write(network_outputs.__name__, folder)
-        choices = {"import": self._imported.placement.way.value, "is_padded": self._spare_logits > 0}
+        choices = {
+            "import": self._imported.placement.way.value,
+            "is_padded": self._spare_logits > 0,
+            "gets_num_classes": network_arguments.OUTPUTS_ALIAS in self._arguments,
+        }
         write_json(folder / NETWORK_CHOICES, choices)
         for warning in self._missing_files():
             warn_once(warning)

@@ -19,7 +19,7 @@ from benchmarks.common import interim
 from benchmarks.common.own_network import OwnNetwork
 from benchmarks.common.wording import abridged
 from benchmarks.common.workers import default_workers, tightest_limit
-from benchmarks.cv import models
+from benchmarks.cv import migrate, models
 from benchmarks.cv.exporting import ImageExport
 from benchmarks.cv.loading import in_memory, recorded
 from benchmarks.cv.loading.augment import CropAndFlip
@@ -184,7 +184,8 @@ class ImageTask(RecordedTask):
         self.record = recipe.data_record()
         if not self.record:
             self._earlier = earlier_runs.trained_before(recipe)
-        search = recorded.Search(self.options, recipe.legacy, self.record, recipe.stored_run, self._earlier)
+        layout = migrate.layout_of(recipe.stored_run)
+        search = recorded.Search(self.options, layout, self.record, recipe.stored_run, self._earlier)
         files = data_set.find(recipe.data_dir, may_fetch, search)
         self._files = files
         remarks = self._open_splits(files, data_set)
@@ -229,7 +230,7 @@ class ImageTask(RecordedTask):
                 remarks.append(f"{source.ranges}; data_options.pixel_range: [BLACK, WHITE] sets others")
             self.ranges = source.ranges
             self.shorter_side = self.size if self.options.in_memory else shorter_side(self.size)
-            if "full_decoding" not in self.recipe.legacy:
+            if not self.options.full_decoding:
                 self.draft_side = draft_side(self.shorter_side)
             if not self.options.in_memory:
                 center = CenterCrop(self.size, self.shorter_side, self.ranges, self.draft_side)
@@ -246,7 +247,7 @@ class ImageTask(RecordedTask):
         from benchmarks.cv.loading.views import ReducedViews, Views
 
         recipe = self.recipe
-        views_class = Views if "full_decoding" in recipe.legacy else ReducedViews
+        views_class = Views if self.options.full_decoding else ReducedViews
         views = views_class(center, self.options.min_crop, flips)
         # Asynchronous learners share a batch counter, so a slow one holds back the batches that it prefetches.
         prefetch = 1 if ALGORITHMS[recipe.algo].asynchronous else 2

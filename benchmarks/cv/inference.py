@@ -18,7 +18,7 @@ from benchmarks.common import classification, inputs
 from benchmarks.common.loading import splits
 from benchmarks.common.recorded_classifier import Found, RecordedClassifier
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part
-from benchmarks.cv import models
+from benchmarks.cv import migrate, models
 from benchmarks.cv.image_task import EVALUATION_PIXELS, saved_checksums
 from benchmarks.cv.loading import layouts, preprocessing, recorded
 from benchmarks.cv.loading.data_options import data_set_of
@@ -84,7 +84,7 @@ class ImageClassifier(RecordedClassifier):
 
     def find_as_recorded(self, data: Path, record: DataRecord) -> DataRecord:
         # The images that are in place are known by their names, and the task has reported the others
-        search = self._search(find_copies=False).like(record, recorded.folder_of(data))
+        search = self._search().like(record, recorded.folder_of(data))
         train, heldout = self._find(data, search)
         return recorded.make_record(train.root, train, heldout)
 
@@ -108,8 +108,8 @@ class ImageClassifier(RecordedClassifier):
         stored = self.recipe.data_dir
         return data.is_file() and not (stored and stored.name == data.name)
 
-    def _search(self, **changes: object) -> recorded.Search:
-        return recorded.Search(self._layout_options(**changes), self.recipe.legacy, run=self.run)
+    def _search(self) -> recorded.Search:
+        return recorded.Search(self._layout_options(), migrate.layout_of(self.run), run=self.run)
 
     def _find(self, data: Path, search: recorded.Search) -> tuple[ImageFiles, ImageFiles]:
         """Return the training images and the held-out ones, both relative to the folder of the data set."""
@@ -164,7 +164,7 @@ class ImageClassifier(RecordedClassifier):
                 options = self._layout_options()
             data = recorded.folder_of(data)
             with suppress(layouts.MissingSplit):
-                return layouts.read_split(data, name, self._classes, options, self.recipe.legacy, self.run)
+                return layouts.read_split(data, name, self._classes, options, self.run, migrate.layout_of(self.run))
         # The run's choice of tables is of its own splits. The names of columns may hold for others too
         return layouts.read_split(data, name, self._classes, self._layout_options(manifests=None))
 

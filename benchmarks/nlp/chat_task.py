@@ -18,9 +18,8 @@ from torch.utils.checkpoint import checkpoint
 
 from benchmarks.common.cache import key_of
 from benchmarks.common.loading import groups, untrained
-from benchmarks.common.loading.rules import Rules
 from benchmarks.nlp import grouping, models, unigram
-from benchmarks.nlp.language_task import HELD_OUT, RECORDED, DataOptions, LanguageTask
+from benchmarks.nlp.language_task import HELD_OUT, DataOptions, LanguageTask
 from benchmarks.nlp.loading import chat_splits, dialogues, token_files
 from benchmarks.nlp.loading.token_files import Tokens
 from benchmarks.nlp.loading.tokenizing import ANSWER, TOKEN, ExistingTokenizer
@@ -28,9 +27,10 @@ from benchmarks.nlp.models import experts
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.pytorch.batches import split
 from horovod_dpsgd.training import Batch
+from horovod_dpsgd.training.recorded_task import RecordedTask
 from horovod_dpsgd.training.storage import earlier_runs
 from horovod_dpsgd.training.storage.data_changes import Samples
-from horovod_dpsgd.training.storage.data_record import ChatReading, TrainedSamples
+from horovod_dpsgd.training.storage.data_record import ChatReading, DataRecord, TrainedSamples
 
 LOGITS_AT_ONCE = 256  # tokens whose logits exist at the same time in training
 
@@ -68,7 +68,7 @@ class MicroBatch(NamedTuple):
         return cls(tokens[:, :width].contiguous(), lengths, mean_lengths, positions, targets)
 
 
-class ChatTask(LanguageTask):
+class ChatTask(RecordedTask, LanguageTask):
     """Train a language model on the answers in conversations. Each conversation is one sample.
 
     A sample is an array of numbers, each of which holds a token in the bits `TOKEN`, and has the bit `ANSWER` set if
@@ -80,6 +80,7 @@ class ChatTask(LanguageTask):
 
     answers_only = True
     tokens_per_word = math.nan  # the answers' words are not counted
+    earlier: TrainedSamples | None = None  # what the weights of `init_from` were trained on
 
     def _read(self, may_fetch: bool) -> None:
         if self.recipe.synthetic or self.options.vocabulary:
@@ -89,16 +90,12 @@ class ChatTask(LanguageTask):
         self.train = self._samples(train, "train")
         checksums = [zlib.crc32(sample) for sample in self.train]
         self.checksum = int(key_of(checksums)[:8], 16)
-        numbers = np.empty(0, np.uint64)
-        if heldout:
-            self.heldout = self._samples(heldout, self.options.heldout)
-        else:
-            numbers = self._split(self._groups(train))
-        self.earlier = self.data_record.earlier if self.data_record else earlier_runs.trained_before(self.recipe)
-        if self.earlier:
-            self._hold_out_untrained(self.earlier, numbers, has_own_split=heldout is None)
-        if (heldout or len(numbers)) and not Rules.of(self.recipe.legacy).allows_leaks:
-            self._drop_copies()
+        self.heldout = self._samples(heldout, self.options.heldout) if heldout else self.train[:0]
+        self.earlier = self.record.earlier if self.record else earlier_runs.trained_before(self.recipe)
+        if not self._take_recorded_parts(has_own_split=heldout is None):
+            self._choose_parts(train, has_own_split=heldout is None)
+        # Hosts with equal tokens may have other groups, or another record
+        self._token_checksums += (key_of(chat_splits.digests(self.heldout).tolist()),)
         self.samples = len(self.train)
         self.recipe.steps_per_epoch(self.samples)  # raises if they do not fill a batch
 
@@ -110,11 +107,27 @@ class ChatTask(LanguageTask):
 
         held_out = len(self.evaluated)
         self.data = f"{title}, {self.samples:,} conversations (checksum {self.checksum:08x}); held out: {held_out:,}"
-        if not self.options.equal_token_weights:
-            advice = "start new runs with --set data_options.equal_token_weights=true"
-            self.say(f"warning: a token weighs more in a batch that has few, which favors short answers: {advice}")
         if may_fetch:
             self.say(f"the first sample, with the trained tokens in [[ ]]: {self.marked(self.train[0])!r}")
+
+    def _take_recorded_parts(self, has_own_split: bool) -> bool:
+        """Divide the conversations as the run has recorded it. Returns False if the files lack some for that."""
+        if not self.record:
+            return False
+        train, heldout = chat_splits.as_recorded(np.concatenate([self.train, self.heldout]), self.record)
+        if train is None or (heldout is None and has_own_split):
+            return False
+        self.train = train
+        if heldout is not None:  # else the present held-out file takes their place, with a warning
+            self.heldout = heldout
+        return True
+
+    def _choose_parts(self, train: Tokens, has_own_split: bool) -> None:
+        numbers = self._split(self._groups(train)) if has_own_split else np.empty(0, np.uint64)
+        if self.earlier:
+            self._hold_out_untrained(self.earlier, numbers, has_own_split)
+        if len(numbers) or not has_own_split:
+            self._drop_copies()
 
     def _groups(self, tokens: Tokens) -> np.ndarray:
         """Return the `groups.numbers` of the conversations in `train`, such as their users, or an empty array."""
@@ -131,15 +144,10 @@ class ChatTask(LanguageTask):
         is_kept = [chat_splits.has_answer(sample[:size]) for sample in chat_splits.conversations(tokens)]
         source = self.records.paths[0]
         if any(len(numbers) != len(is_kept) for numbers in columns.values()):
-            if Rules.of(self.recipe.legacy).allows_leaks:
-                return np.empty(0, np.uint64)
             raise DataError(f"{source} has empty conversations, so the others cannot be grouped: remove them")
         columns = {name: numbers[is_kept] for name, numbers in columns.items()}
         one_class = [0] * len(self.train)
-        if not column and Rules.of(self.recipe.legacy).allows_leaks:
-            for line in [] if self.recipe.stored_run else groups.leak_warning(columns, one_class):
-                self.say(line)
-        elif not column:
+        if not column:
             column = groups.choose(columns, one_class, source)
             if column:
                 self.say(groups.remark(column))
@@ -153,13 +161,14 @@ class ChatTask(LanguageTask):
             if not len(chosen):
                 raise DataError(f"{self.recipe.data_dir}: {groups.TOO_FEW}")
             numbers = np.concatenate([np.delete(numbers, chosen), numbers[chosen]])
-            self._token_checksums += (key_of(chosen.tolist()),)  # hosts with equal tokens may have other groups
         else:
-            joins_copies = "unrecorded_splits" not in self.recipe.legacy
-            chosen = chat_splits.held_out(self.train, self.recipe.chat_version, HELD_OUT, joins_copies)
+            chosen = self._choose_heldout()
         self.heldout = self.train[chosen]
         self.train = np.delete(self.train, chosen)
         return numbers
+
+    def _choose_heldout(self) -> np.ndarray:
+        return chat_splits.held_out(self.train, HELD_OUT)
 
     def _drop_copies(self) -> None:
         is_copy = np.isin(chat_splits.digests(self.train), chat_splits.digests(self.heldout))
@@ -189,31 +198,28 @@ class ChatTask(LanguageTask):
         if not np.array_equal(is_untrained, is_heldout):
             self.train = everything[~is_untrained]
             self.heldout = everything[is_untrained]
-            # A host of an elastic job that lacks the earlier run has the usual split, and must be refused
-            self._token_checksums += (key_of(np.flatnonzero(is_untrained).tolist()),)
 
     def _recognize(self, earlier: TrainedSamples, reading: ChatReading, has_own_split: bool) -> np.ndarray:
         """Return the digests of the conversations here that an earlier run, which read them so, was trained on."""
-        size = reading.block_size or DataOptions.model_fields["block_size"].default
-        found = [each for each in self._conversations(reading.version) if chat_splits.has_answer(each[:size])]
-        as_read = [each[:size] for each in found]
-        was_trained = earlier.includes(chat_splits.digests(as_read, reading.version))
-        if has_own_split and reading.recorded in (0, RECORDED):  # its record lacks some, so repeat its split
+        found, as_read = self._conversations(reading.block_size, self.options.whole_answers)
+        was_trained = earlier.includes(chat_splits.digests(as_read))
+        if has_own_split and not reading.recorded:  # it has no record, so repeat its split
             was_held_out = np.zeros(len(found), bool)
-            was_held_out[chat_splits.held_out(as_read, reading.version, HELD_OUT)] = True
+            was_held_out[chat_splits.held_out(as_read, HELD_OUT)] = True
             was_trained |= ~was_held_out
         return chat_splits.digests(each[: self.options.block_size] for each in compress(found, was_trained))
 
-    def _conversations(self, chat_version: int) -> list[np.ndarray]:
-        """Return all conversations of the run's files, whole, and with the masks of this version."""
+    def _conversations(self, block_size: int | None, whole_answers: bool) -> tuple[list[np.ndarray], list[np.ndarray]]:
+        """Return the conversations in the run's files that these options keep: whole, and as they truncate them."""
         assert self.files and isinstance(self.tokenizing, ExistingTokenizer)
-        found = []
+        size = block_size or DataOptions.model_fields["block_size"].default
+        found: list[np.ndarray] = []
         for part, text in (("train", self.files.train), (self.files.split, self.files.heldout)):
             if text:
-                records = dialogues.select(text, self.options.columns(), self.tokenizing, chat_version)
+                records = dialogues.select(text, self.options.columns(), self.tokenizing, whole_answers)
                 tokens = token_files.load(records, self.tokenizing, f"{self.recipe.task}-{part}", verify=False)
-                found += chat_splits.conversations(tokens)
-        return found
+                found += (each for each in chat_splits.conversations(tokens) if chat_splits.has_answer(each[:size]))
+        return found, [each[:size] for each in found]
 
     def _count_predicted_tokens(self) -> np.ndarray:
         """Return how often each token occurs in the answers of the evaluated conversations."""
@@ -246,8 +252,14 @@ class ChatTask(LanguageTask):
         return text
 
     def digests(self, samples: np.ndarray) -> np.ndarray:
+        return chat_splits.digests(samples)
+
+    def samples_in_use(self) -> DataRecord:
         """All conversations are recorded, so that a run that starts from this one holds out none of them."""
-        return chat_splits.digests(samples, self.recipe.chat_version)
+        assert self.files
+        train = self.files.part("train", chat_splits.digests(self.train))
+        heldout = self.files.part("heldout", chat_splits.digests(self.heldout))
+        return DataRecord((), train, heldout, earlier=self.earlier)
 
     def known_by(self) -> dict[str, float]:
         return {"samples": self.samples, "checksum": self.checksum}
@@ -268,7 +280,7 @@ class ChatTask(LanguageTask):
 
     def micro_batches(self, batch: Batch, parts: int) -> list[Batch]:
         # Experts are balanced over a micro-batch. A group may be a single conversation, which rightly prefers some
-        if "ungrouped_batches" in self.recipe.legacy or self.balancing_weight:
+        if self.balancing_weight:
             return [MicroBatch.of(part) for part in split(batch, parts)]
         _, is_answer, _ = batch
         groups = grouping.by_length(grouping.ends(is_answer), parts, self.recipe.device)

@@ -36,6 +36,7 @@ class DataOptions(Options):
     # For passages
     block_size: int = Field(128, ge=4)  # tokens in a passage, with [CLS] and [SEP]
     heldout_blocks: int | None = Field(None, gt=0)  # at most this many of each class
+    tokenize: Literal["whole", "lines"] = "whole"  # a text as one string, or each line by itself
     # For labelled texts
     max_length: int | None = Field(None, ge=4)  # tokens; default: what the model takes, up to 512
     text_column: Column = "text"
@@ -72,7 +73,7 @@ class EncoderTask(Task):
         if recipe.synthetic or recipe.data_dir is None or not recipe.model.startswith(hugging_face.PREFIX):
             raise RecipeError("task passages needs a model hf:NAME_OR_FOLDER and --data-dir, and has no --synthetic")
         self.encoder = recipe.model.removeprefix(hugging_face.PREFIX)
-        self.by_lines = recipe.data_version == 1  # whether running text is tokenized line by line
+        self.by_lines = self.options.tokenize == "lines"
         self.say = say if may_fetch else say_nothing
 
         self.read(recipe.data_dir, may_fetch)
@@ -123,7 +124,7 @@ class EncoderTask(Task):
         return (self.batch(part, chosen) for chosen in indices.split(EVALUATION_BATCH) if len(chosen))
 
     def micro_batches(self, batch: Batch, parts: int) -> list[Batch]:
-        if "ungrouped_batches" in self.recipe.legacy or len(batch) == 2:
+        if len(batch) == 2:
             return super().micro_batches(batch, parts)
         return [group for _, group in grouped(batch, parts, self.recipe.device)]
 

@@ -5,6 +5,7 @@ similar models take two tokens fewer than their `max_position_embeddings`.
 """
 
 import zlib
+from collections.abc import Sequence
 from pathlib import Path
 
 import numpy as np
@@ -12,15 +13,16 @@ import torch
 from torch import Tensor
 
 from benchmarks.common import interim
-from benchmarks.common.loading.rules import Rules
 from benchmarks.common.wording import abridged
 from benchmarks.nlp import unigram
 from benchmarks.nlp.encoder_task import DataOptions, EncoderTask
 from benchmarks.nlp.loading import labelled
 from benchmarks.nlp.loading.split_files import SplitFiles
+from benchmarks.nlp.migrate import texts as migrate
 from benchmarks.nlp.models import hugging_face, vocabulary
 from horovod_dpsgd.errors import DataError
-from horovod_dpsgd.training import Batch, Recipe
+from horovod_dpsgd.training import Batch
+from horovod_dpsgd.training.migrate.data import Layouts, unrecorded_layouts
 from horovod_dpsgd.training.recorded_task import RecordedTask
 from horovod_dpsgd.training.storage import earlier_runs
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
@@ -40,6 +42,7 @@ class LabelledTask(EncoderTask, RecordedTask):
     def read(self, data_dir: Path, may_fetch: bool) -> None:
         options = self.options
         train, heldout, self.class_names = self._samples(data_dir)
+        self.holds_out_test_split = self.files.heldout is not None and self.files.split == "test"
         self.tokenizer = hugging_face.encoder_tokenizer(self.encoder, "max_length", options.max_length, may_fetch)
         vocabulary.check_texts([text for text, _ in (*train, *heldout)], self.tokenizer, self.known_tokens())
         self.groups = self.class_names
@@ -70,13 +73,19 @@ class LabelledTask(EncoderTask, RecordedTask):
 
     def _samples(self, data: Path) -> labelled.Parts:
         """Return the training texts, the held-out texts and the class names. A resumed run keeps those it recorded."""
+        options = self.options
         self.record = self.recipe.data_record()
-        self.files, reader = find_files(data, self.recipe, self.options, self.record, self.say)
-        self.holds_out_test_split = self.files.heldout is not None and self.files.split == "test"
         if self.record:
+            self.files, reader = find_files(data, options, self.record, self.say, self.record.classes)
             return self._recorded_samples(self.record, reader, data)
+        rules = unrecorded_layouts(self.recipe.stored_run)
+        if rules is not Layouts.TODAY:
+            reader = _reader(options, self.say)
+            self.files, parts = migrate.labelled_parts(rules, data, options.heldout, reader, options.group_column)
+            return parts
+        self.files, reader = find_files(data, options, None, self.say)
         self._earlier = earlier_runs.trained_before(self.recipe)
-        parts, _ = new_parts(self.files, reader, self.recipe, self.options, self._earlier)
+        parts, _ = new_parts(self.files, reader, options, self._earlier)
         return parts
 
     def _recorded_samples(self, record: DataRecord, reader: labelled.Reader, data: Path) -> labelled.Parts:
@@ -127,29 +136,34 @@ class LabelledTask(EncoderTask, RecordedTask):
 
 
 def new_parts(
-    files: SplitFiles, reader: labelled.Reader, recipe: Recipe, options: DataOptions, earlier: TrainedSamples | None
+    files: SplitFiles, reader: labelled.Reader, options: DataOptions, earlier: TrainedSamples | None
 ) -> tuple[labelled.Parts, str | None]:
     """Return the samples of a new run, and the column whose groups they keep together.
 
     Args:
         earlier: What its initial weights were trained on, which is not held out.
     """
-    rules = Rules.of(recipe.legacy)
-    group_column = labelled.find_group_column(files, reader, options.group_column, rules)
+    group_column = labelled.find_group_column(files, reader, options.group_column)
     parts = labelled.load(files, reader, group_column)
     if earlier:
         parts = labelled.without_trained(parts, files, reader, group_column, earlier)
-    if not rules.allows_leaks:
-        parts = labelled.without_copies(parts, files, reader.say)
-    return parts, group_column
+    return labelled.without_copies(parts, files, reader.say), group_column
 
 
 def find_files(
-    data: Path, recipe: Recipe, options: DataOptions, record: DataRecord | None, say: labelled.Say
+    data: Path, options: DataOptions, record: DataRecord | None, say: labelled.Say, classes: Sequence[str] = ()
 ) -> tuple[SplitFiles, labelled.Reader]:
-    """Return the files of a record, or else those that the recipe finds in `data`, and how to read them."""
-    rules = Rules.of(recipe.legacy)
-    columns = (options.text_column, options.label_column)
-    reader = labelled.Reader(columns, say, options.missing_labels, uses_schemas=not rules.takes_anything)
-    files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader, rules)
+    """Return the files of a record, or else those that a new run finds in `data`, and how to read them.
+
+    Args:
+        classes: Those of a stored run. If they are the indices of a Parquet file, its names do not replace them.
+    """
+    reader = _reader(options, say)
+    files = SplitFiles.recorded(record, data) or labelled.find(data, options.heldout, reader)
+    if labelled.are_numbers(classes) and not set(classes) <= set(reader.schema(files.train.paths[0])):
+        reader = reader._replace(uses_schemas=False)
     return files, reader
+
+
+def _reader(options: DataOptions, say: labelled.Say) -> labelled.Reader:
+    return labelled.Reader((options.text_column, options.label_column), say, options.missing_labels)

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from benchmarks.common import interim
-from benchmarks.common.loading.rules import Rules
 from benchmarks.common.options import Column, Options, parse
 from benchmarks.common.own_network import load_code
 from benchmarks.common.wording import abridged, say_nothing
@@ -31,14 +30,17 @@ from benchmarks.nlp.loading.tokenizing import (
     for_transformers,
     read_tokenizer,
 )
+from benchmarks.nlp.migrate import models as old_models
+from benchmarks.nlp.migrate import texts as old_texts
 from benchmarks.nlp.models import experts, hugging_face
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training import Batch, Order, Recipe, Score
+from horovod_dpsgd.training.migrate.data import unrecorded_layouts
 from horovod_dpsgd.training.recorded_task import TokenizingTask
 from horovod_dpsgd.training.shardable_task import ModelSize, ShardableTask
-from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples, digest
+from horovod_dpsgd.training.storage.data_record import DataRecord, digest
 from horovod_dpsgd.training.storage.export import trained_tokens
 
 EVALUATION_LOGITS = {"cpu": 2**24, "cuda": 2**28}  # in a held-out batch
@@ -59,6 +61,8 @@ class DataOptions(Options):
         block_size: The number of tokens in a sample. The task chat truncates longer conversations.
         vocabulary: Train a tokenizer with this many tokens on the text.
         tokenizer: Use an existing tokenizer: a file, a folder or a name on the hub.
+        tokenize: Running text is tokenized as a "whole", or each of its "lines" by itself. "stripped_lines" also lose
+            their leading spaces.
         text_column: The column of tables to read (default: the first known layout that they have).
         prompt_column: A column to read instead, as a user's message.
         answer_column: The column with the answer to that message.
@@ -70,11 +74,13 @@ class DataOptions(Options):
         heldout_blocks: Evaluate on this many of its blocks, evenly spread (default: all).
         interim_samples: The held-out samples in an evaluation during training (null: as in the final one).
         equal_token_weights: Whether a chat's token weighs the same in every batch.
+        whole_answers: Whether a chat's loss covers what its template puts between the generation prompt and an answer.
     """
 
     block_size: int = Field(256, ge=4)
     vocabulary: int | None = Field(None, ge=300, le=2**31)
     tokenizer: str | None = None
+    tokenize: Literal["whole", "lines", "stripped_lines"] = "whole"
     text_column: Column | None = None
     prompt_column: Column | None = None
     answer_column: Column | None = None
@@ -83,7 +89,8 @@ class DataOptions(Options):
     heldout: Literal["valid", "test"] = "valid"
     heldout_blocks: int | None = Field(None, gt=0)
     interim_samples: int | None = Field(2_000, gt=0)
-    equal_token_weights: bool = False
+    equal_token_weights: bool = True
+    whole_answers: bool = True
 
     def columns(self) -> tuple[str, ...]:
         """Return the columns that the options name: none, that of the text, or those of the prompt and the answer."""
@@ -111,7 +118,7 @@ class LanguageTask(ShardableTask, TokenizingTask):
     records: dialogues.Dialogues | None = None  # the training text, if it consists of conversations
     tokenizing: TokenizerSource | None = None  # None for synthetic text
     files: SplitFiles | None = None
-    earlier: TrainedSamples | None = None  # what the weights of `init_from` were trained on, if the split depends on it
+    record: DataRecord | None = None  # that of a stored run
     heldout_has_changed = False  # since the run began
     tokenizer_file: Path | None = None  # the copy in the cache, beside the tokens
     own_network: OwnLanguageModel | None = None
@@ -129,19 +136,18 @@ class LanguageTask(ShardableTask, TokenizingTask):
         self.order = self.options.order
         self.pretrained = bool(recipe.model_options.get("pretrained"))
         self.say = say if may_fetch else say_nothing
-        self.by_lines = recipe.data_version == 1  # whether a text is tokenized line by line
+        self.by_lines = self.options.tokenize != "whole"
         if scored:
             self._hold_out(scored)
             return
 
         if recipe.has_model_file:
             load_code(recipe)  # tokenizing may take hours, so report a wrong name first
-        self.data_record = DataRecord.load(recipe.stored_run)
+        self.record = recipe.data_record()
         self._read(may_fetch)
-        if "unbounded_evaluations" not in recipe.legacy:
-            limit = self.options.interim_samples
-            self.interim_samples = interim.size(recipe, limit, len(self.evaluated), "samples", self.say)
-        recorded = self.data_record.heldout.digests[:RECORDED] if self.data_record else None
+        limit = self.options.interim_samples
+        self.interim_samples = interim.size(recipe, limit, len(self.evaluated), "samples", self.say)
+        recorded = self.record.heldout.digests[:RECORDED] if self.record else None
         if recorded is not None and not np.array_equal(recorded, self.digests(self.heldout[:RECORDED])):
             self.heldout_has_changed = True
             self.say("warning: the held-out text has changed since the run began, so its losses cannot be compared")
@@ -220,6 +226,7 @@ class LanguageTask(ShardableTask, TokenizingTask):
         """Find and tokenize the texts. Return the training tokens, the held-out ones if there are any, and a title."""
         recipe = self.recipe
         existing = self._existing_tokenizer(may_fetch)
+        rules = unrecorded_layouts(recipe.stored_run)
         texts = corpora.find(
             recipe.task,
             recipe.data_dir,
@@ -227,9 +234,9 @@ class LanguageTask(ShardableTask, TokenizingTask):
             may_fetch,
             columns=self.options.columns(),
             tokenizing=existing,
-            record=self.data_record,
-            rules=Rules.of(recipe.legacy),
-            chat_version=recipe.chat_version,
+            record=self.record,
+            files=old_texts.corpus_files(rules, recipe.task, recipe.data_dir, self.options.heldout),
+            whole_answers=self.options.whole_answers,
         )
         self.files = texts.files
         self.holds_out_test_split = texts.heldout is not None and texts.files.split == "test"
@@ -268,7 +275,7 @@ class LanguageTask(ShardableTask, TokenizingTask):
         """Return the text in the units that the tokenizer gets: lines, conversations, or whole files."""
         if self.records:
             return text
-        return as_tokenized(text, self.recipe.data_version, self.recipe.legacy)
+        return as_tokenized(text, self.options.tokenize)
 
     def _trained_tokenizer(self, text: Text, may_fetch: bool) -> TrainedTokenizer:
         model_type = None
@@ -314,10 +321,10 @@ class LanguageTask(ShardableTask, TokenizingTask):
         return np.fromiter((digest(sample.tobytes()) for sample in np.asarray(samples[:RECORDED])), np.uint64)
 
     def save_data_record(self, folder: Path) -> None:
-        if self.files and not self.data_record:
+        if self.files and not self.record:
             train = self.files.part("train", self.digests(self.train))
             heldout = self.files.part("heldout", self.digests(self.heldout))
-            DataRecord((), train, heldout, earlier=self.earlier).save(folder)
+            DataRecord((), train, heldout).save(folder)
 
     def checksum_of_contents(self) -> str:
         return " ".join(self._token_checksums)
@@ -332,15 +339,10 @@ class LanguageTask(ShardableTask, TokenizingTask):
         return fingerprint
 
     def continues(self, data: dict[str, float]) -> bool:
-        if data in (self.known_by(), super().known_by()):  # checkpoints of the first format do not name it
-            return True
-        if self.answers_only or "format" in data or not (self.records and self.records.was_misread()):
-            return False
-        self.say(
-            "warning: the run continues on other tokens than it began with, because its version of horovod_dpsgd "
-            "misread tools, history, context and dates. Make sure that the data files are the same"
-        )
-        return True
+        present = self.known_by()
+        if data == present or not self.records or self.answers_only:
+            return data == present
+        return old_texts.continues_records(data, present, self.records, self.say)
 
     # ---- model ----
 
@@ -376,7 +378,7 @@ class LanguageTask(ShardableTask, TokenizingTask):
     def _added_tokens(self) -> list[int]:
         """Return the special and added tokens of the training text, for LoRA to train those that never were."""
         has_lora = self.recipe.model_options.get("lora_rank")
-        if self.token_counts is None or not has_lora or "frozen_embeddings" in self.recipe.legacy:
+        if self.token_counts is None or not has_lora:
             return []
         added = sorted(self._tokenizer.added_tokens_decoder)
         return [token for token in added if token < len(self.token_counts) and self.token_counts[token]]
@@ -384,9 +386,8 @@ class LanguageTask(ShardableTask, TokenizingTask):
     def make_model(self) -> nn.Module:
         model = self.maker()
         remarks = [] if self.own_network else [experts.remark_on_lora(model)]
-        if "unbalanced_experts" not in self.recipe.legacy:
-            self.balancing_weight, remark = experts.balancing_weight(model)
-            remarks.append(remark)
+        self.balancing_weight, remark = experts.balancing_weight(model)
+        remarks.append(remark)
         tokens = trained_tokens.of_model(model)
         if tokens and self._tokenizer is not None:
             names = abridged(self._tokenizer.convert_ids_to_tokens(tokens))
@@ -397,13 +398,13 @@ class LanguageTask(ShardableTask, TokenizingTask):
         return model
 
     def load_config(self, folder: Path) -> None:
-        """Keep the configuration that an earlier version gave to a model hf:NAME which is trained from scratch."""
+        """Keep the stored configuration of a model hf:NAME that is trained from scratch."""
         if self.pretrained or not self.recipe.model.startswith(hugging_face.PREFIX):
             return
         name = self.recipe.model.removeprefix(hugging_face.PREFIX)
-        config = hugging_face.legacy_config(name, folder, self.classes)
+        config = old_models.stored_config(name, folder, self.classes)
         if config:
-            self.maker = models.from_legacy_config(config, self.recipe.model_options)
+            self.maker = models.from_config(config, self.recipe.model_options)
 
     def check_init_from(self, folder: Path) -> None:
         if self.tokenizer_file and SavedTokenizer(folder).differs_from(read_tokenizer(self.tokenizer_file)):
@@ -431,7 +432,7 @@ class LanguageTask(ShardableTask, TokenizingTask):
         else:
             code = exporting.loading_code(model, self._tokenizer, single_file)
         if code and self.by_lines and self.tokenizing and not self.records:
-            code += "# Tokenize each line of a text separately, as this run did (data_version 1)\n"
+            code += "# Tokenize each line of a text separately, as this run did\n"
         return code
 
     @cached_property

@@ -50,11 +50,10 @@ class PassageTask(EncoderTask, ChecksummedTask):
         self.samples = len(train[0])
         self.heldout_samples = len(heldout[0])
         self.tokens_per_sample = self.options.block_size
-        if "unbounded_evaluations" not in self.recipe.legacy:
-            limit = self.options.interim_samples
-            self.interim_samples = interim.size(self.recipe, limit, self.heldout_samples, "passages", self.say)
-            chosen = interim.evenly_spread(limit, self.heldout_samples)
-            self.parts["interim"] = self.batch("heldout", torch.from_numpy(chosen))
+        limit = self.options.interim_samples
+        self.interim_samples = interim.size(self.recipe, limit, self.heldout_samples, "passages", self.say)
+        chosen = interim.evenly_spread(limit, self.heldout_samples)
+        self.parts["interim"] = self.batch("heldout", torch.from_numpy(chosen))
         self.data = (
             f"{self.samples:,} passages of {self.options.block_size} tokens in {len(train_files)} classes; "
             f"held out: {self.heldout_samples:,}"

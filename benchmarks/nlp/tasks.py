@@ -1,11 +1,11 @@
 """Map the `task` of a recipe to the class that supplies its text, model and loss."""
 
 from benchmarks.common.options import parse
-from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.encoder_task import DataOptions
 from benchmarks.nlp.labelled_task import LabelledTask
 from benchmarks.nlp.language_task import LanguageTask
 from benchmarks.nlp.loading.corpora import CORPORA
+from benchmarks.nlp.migrate import chats
 from benchmarks.nlp.passage_task import PassageTask, class_files
 from horovod_dpsgd.training import Recipe, Task
 from horovod_dpsgd.training.startup.cli import TaskFactory
@@ -23,4 +23,8 @@ def classification(recipe: Recipe, may_fetch: bool = True) -> Task:
     return LabelledTask(recipe, may_fetch)
 
 
-TASKS: dict[str, TaskFactory] = {**dict.fromkeys(CORPORA, LanguageTask), "chat": ChatTask, "passages": classification}
+TASKS: dict[str, TaskFactory] = {
+    **dict.fromkeys(CORPORA, LanguageTask),
+    "chat": chats.open_task,
+    "passages": classification,
+}

@@ -15,18 +15,16 @@ from horovod_dpsgd.report.data_sets import DataSet, distinct_names
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.progress import say
 from horovod_dpsgd.training.config.recipe import WATCHING, Recipe, shaping
+from horovod_dpsgd.training.migrate import files as migrate
 from horovod_dpsgd.training.result import what_was_trained
-from horovod_dpsgd.training.storage import upgrade
 from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import INTERRUPTED, METRICS, RESULT, whole_lines
 
 # Keys of a recipe that do not tell two settings apart: runs that differ only in these share a row.
-INDIFFERENT = WATCHING | {
-    "seed", "data_dir", "device", "stall_timeout", "format", "legacy", "fast_kernels", "auto_accumulate",
-    "min_rank_batch", "enough_steps", "auto_topology", "auto_keys", "auto_choice", "auto_hosts", "chat_version",
+UNCOMPARED = WATCHING | {
+    "seed", "seed_task", "data_dir", "device", "stall_timeout", "format", "fast_kernels", "auto_accumulate",
+    "min_rank_batch", "enough_steps", "auto_topology", "auto_keys", "auto_choice", "auto_hosts",
 }  # fmt: skip
-# data_version changes the data of only some tasks, so a report compares the data themselves
-UNCOMPARED = INDIFFERENT | {"data_version"}
 
 NEEDED = ("algo", "topology", "learners", "global_batch", "lr", "data", "heldout", "diverged", "config")
 
@@ -173,7 +171,7 @@ def load(folder: Path, may_be_interrupted: bool = False) -> Run:
     missing = [key for key in NEEDED if key not in result]
     if missing:
         raise NoRun(f"{folder / file} is not the result of a training run: it lacks {', '.join(missing)}")
-    result = upgrade.result(result, folder / file)
+    result = migrate.result(result, folder / file)
     metrics = _metrics(folder / METRICS)
     if is_interrupted:
         last: dict[str, Any] = next((line for line in reversed(metrics) if "heldout_loss" in line), {})

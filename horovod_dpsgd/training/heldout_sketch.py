@@ -141,7 +141,6 @@ def _numeric_fields(value: Any, name: str) -> Iterator[tuple[str, Tensor]]:
             yield from _numeric_fields(inner, f"{name}/{key}")
     elif isinstance(value, list) and name:  # of samples
         for sample in value:
-            # Sketches up to format 18 have a sample for each number of an inner list, and must not be compared
             sample_name = f"{name}[]" if isinstance(sample, list) else name
             for inner_name, inner in _numeric_fields(sample, sample_name):
                 yield inner_name, inner.reshape(1, -1)

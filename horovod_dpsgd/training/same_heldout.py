@@ -19,8 +19,9 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.system.files import write_json
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.heldout_sketch import Sketch, overlap
+from horovod_dpsgd.training.migrate import files as migrate
 from horovod_dpsgd.training.startup.task_checks import is_built_in, warn_once
-from horovod_dpsgd.training.storage import run_folder, upgrade
+from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.task import Task
 
@@ -100,7 +101,7 @@ def _compare_with_initial_run(sketch: Sketch, place: Path) -> None:
 def _was_held_out(sketch: Sketch, path: Path) -> bool | None:
     """Return whether the run that has stored this file held out these samples too, or None if that is unknown."""
     try:
-        keys = upgrade.heldout_sketch(json.loads(path.read_text()), path)
+        keys = migrate.heldout_sketch(json.loads(path.read_text()), path)
         stored = Sketch.from_json(keys)
     except FileNotFoundError, NotADirectoryError:
         return None

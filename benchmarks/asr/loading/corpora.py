@@ -5,7 +5,6 @@ the test split if its name says so, and otherwise as the validation split. If sp
 out instead, copies of their recordings are left out of training.
 """
 
-import zlib
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -29,7 +28,6 @@ from benchmarks.common.loading import groups, splits
 from benchmarks.common.loading.columns import FILE_NAMES, SPLIT_NAMES, Columns
 from benchmarks.common.loading.listing import Listing, subfolders
 from benchmarks.common.loading.manifests import MAYBE_GROUP, Manifests, Rows, likely_groups
-from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.wording import abridged, not_read
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import say
@@ -74,8 +72,9 @@ def find(
     heldout: Path | None,
     fraction: float | None,
     columns: Chosen | None = None,
-    rules: Rules = CURRENT,
     command: Command = PREPARE,
+    finds_speakers: bool = True,
+    manifests_class: type[Manifests] = Manifests,
 ) -> dict[str, list[RecordedUtterance]]:
     """Return the utterances of the parts "train", "heldout" and maybe "test". Raises DataError for unusable data.
 
@@ -84,20 +83,21 @@ def find(
 
     Args:
         columns: The columns of manifests, by their roles in `COLUMNS`.
-        rules: Those by which manifests are found.
+        finds_speakers: Whether a column such as patient_id stands for the speakers, if the tables name none.
+        manifests_class: That which chooses among the tables.
     """
     if heldout and fraction:
         raise DataError("--heldout and --heldout-fraction exclude each other")
-    corpus = _Corpus(train, columns, rules, command, whole=bool(heldout or fraction))
+    corpus = _Corpus(train, columns, manifests_class, command, whole=bool(heldout or fraction))
     training = corpus.first_of(["train"])
     if heldout:
-        held = _Corpus(heldout, columns, rules, command, whole=True).first_of(splits.HELD_OUT)
+        held = _Corpus(heldout, columns, manifests_class, command, whole=True).first_of(splits.HELD_OUT)
         if held[0].split not in splits.HELD_OUT:
             held = [replace(spoken, split=split_of_heldout(heldout)) for spoken in held]
     else:
         held = [] if fraction else corpus.first_split(splits.HELD_OUT)
     if not held:
-        if not rules.allows_leaks:
+        if finds_speakers:
             training = corpus.with_speakers(training)
         training, held = _hold_out(training, fraction or splits.FRACTION, train, command)
     parts = {"train": training, "heldout": held}
@@ -117,7 +117,7 @@ def read_split(data: Path, split: str | None, columns: Chosen, command: Command)
     Args:
         split: None for the validation split, else the test split, else all of a corpus without splits.
     """
-    corpus = _Corpus(data, columns, CURRENT, command, whole=False)
+    corpus = _Corpus(data, columns, Manifests, command, whole=False)
     if split is None:
         return corpus.first_of(splits.HELD_OUT)
     utterances = corpus.first_of([split]) if split == "train" else corpus.split(split)
@@ -133,7 +133,7 @@ def split_of_heldout(heldout: Path) -> str:
 
 def read(folder: Path, command: Command = PREPARE) -> list[RecordedUtterance]:
     """Return the utterances of a folder that has no manifest. Raises DataError for an unknown layout."""
-    utterances = _without_manifest(folder, command)
+    utterances = without_manifest(folder, command)
     if not utterances:
         raise DataError(f"{folder} has an unknown layout, or no utterances: it should hold {LAYOUTS}")
     return utterances
@@ -146,7 +146,9 @@ class _Corpus:
         whole: Read all of LibriSpeech or Speech Commands, as if it had no splits.
     """
 
-    def __init__(self, data: Path, columns: Chosen | None, rules: Rules, command: Command, whole: bool) -> None:
+    def __init__(
+        self, data: Path, columns: Chosen | None, manifests_class: type[Manifests], command: Command, whole: bool
+    ) -> None:
         if not data.exists():
             raise DataError(f"{data} is not a folder or a manifest")
         self.data = data
@@ -166,7 +168,7 @@ class _Corpus:
             listing = Listing(self.root, (*AUDIO, *OTHER_AUDIO))
             given = [data] if data.is_file() else None
             named = Columns(COLUMNS, "text", command.column_option, columns or {})
-            self.manifests = Manifests(listing, named, given, command.choice, rules=rules)
+            self.manifests = manifests_class(listing, named, given, command.choice)
             for line in self.manifests.remarks:
                 command.say(line)
 
@@ -183,7 +185,7 @@ class _Corpus:
         if found:
             return found
         folder = splits.folder_of(name, self.folders)
-        found = _without_manifest(folder, self.command) if folder else []
+        found = without_manifest(folder, self.command) if folder else []
         if folder and not found and name != "train":
             self._warn_of_unread(f"{folder}, which has no transcripts and is left for prediction")
         others = [path for path in self.folders if splits.named_in(path.name) == name and path != folder]
@@ -215,7 +217,7 @@ class _Corpus:
         if not utterances and (is_single_table or not table_splits):
             utterances = self._from_tables(["", *table_splits])
         if not utterances and not has_splits:
-            utterances = _without_manifest(self.data, self.command)
+            utterances = without_manifest(self.data, self.command)
 
         table_problems = self.manifests.problems if self.manifests else []
         if utterances:
@@ -290,7 +292,7 @@ class _Corpus:
             self.command.say(f"warning: {self.data} has several languages ({listed}), but {self.command.one_language}")
 
 
-def _without_manifest(folder: Path, command: Command) -> list[RecordedUtterance]:
+def without_manifest(folder: Path, command: Command) -> list[RecordedUtterance]:
     if (folder / "text").is_file():
         return _reported(kaldi_style(folder), f"{folder} (Kaldi style)", command)
     if any(below(folder, "**/*.trans.txt")):
@@ -331,14 +333,6 @@ def _hold_out(
         parts[group in held].append(spoken)
     share = len(parts[1]) / len(names)
     command.say(f"holding out {len(held):,} of {len(sizes):,} {kind}: {share:.0%} of the utterances")
-    return parts
-
-
-def earlier_split(folder: Path, fraction: float) -> dict[str, list[RecordedUtterance]]:
-    """Return the parts by a threshold on the speakers' checksums, to finish a preparation that began with these."""
-    parts: dict[str, list[RecordedUtterance]] = {"train": [], "heldout": []}
-    for spoken in _without_manifest(folder, PREPARE):
-        parts["heldout" if zlib.crc32(spoken.speaker.encode()) < fraction * 2**32 else "train"].append(spoken)
     return parts
 
 

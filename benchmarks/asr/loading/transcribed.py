@@ -24,7 +24,6 @@ from benchmarks.asr.loading.sound import files
 from benchmarks.asr.loading.survey import Recording
 from benchmarks.asr.whisper_model import Whisper
 from benchmarks.common.loading import splits, untrained
-from benchmarks.common.loading.rules import CURRENT, FORMAT_25, Rules
 from benchmarks.common.options import Column, Options
 from benchmarks.common.wording import abridged, say_nothing
 from horovod_dpsgd.errors import DataError
@@ -103,14 +102,14 @@ class Reader:
         self._command = corpora.Command(say, CHOICE, "--set data_options.{}_column=NAME", ONE_LANGUAGE)
         self._columns = {role: getattr(options, f"{role}_column") for role in corpora.COLUMNS}
 
-    def new_parts(self, data: Path, earlier: TrainedSamples | None, allows_leaks: bool = False) -> Parts:
+    def new_parts(self, data: Path, earlier: TrainedSamples | None, finds_speakers: bool = True) -> Parts:
         """Return the parts of a new run.
 
         Args:
             earlier: What its initial weights were trained on, which is not held out.
-            allows_leaks: As in `Rules`.
+            finds_speakers: As in `corpora.find`.
         """
-        found = self._find(data, self._command, FORMAT_25 if allows_leaks else CURRENT)
+        found = self._find(data, self._command, finds_speakers)
         train = self._measured(found["train"], "training")
         heldout = self._measured(found["heldout"], "held-out")
         if earlier:
@@ -121,7 +120,7 @@ class Reader:
     def recorded_parts(self, data: Path, record: DataRecord) -> Parts:
         """Return the parts that a run began with, as far as they are still there. Newer recordings are ignored."""
         # A new split would not be the run's, so it needs neither remarks nor a choice of groups
-        found = self._find(data, self._command._replace(say=say_nothing), FORMAT_25)
+        found = self._find(data, self._command._replace(say=say_nothing), finds_speakers=False)
         present = survey.measure([each for part in found.values() for each in part if not _text_flaw(each)])
         present = _as_at_the_start(present, record, self.say)
         if not present:
@@ -190,14 +189,14 @@ class Reader:
         flawed = _flawed(heldout, self.flaws(heldout))
         self._report(flawed, len(heldout), "held-out", "They count in the error rates, but not in the loss")
 
-    def _find(self, data: Path, command: corpora.Command, rules: Rules) -> dict[str, list[RecordedUtterance]]:
+    def _find(self, data: Path, command: corpora.Command, finds_speakers: bool) -> dict[str, list[RecordedUtterance]]:
         heldout = None
         if self.options.heldout:
             folder = data.parent if data.is_file() else data
             heldout = folder / self.options.heldout
             if self.options.heldout_fraction:
                 raise DataError("data_options.heldout and heldout_fraction exclude each other")
-        found = corpora.find(data, heldout, self.options.heldout_fraction, self._columns, rules, command)
+        found = corpora.find(data, heldout, self.options.heldout_fraction, self._columns, command, finds_speakers)
         corpora.check_audio(found)
         return found
 

@@ -6,7 +6,7 @@ columns spell the same transcript differently, the one with the fewest digits is
 
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from difflib import SequenceMatcher
 from itertools import zip_longest
 from pathlib import Path
@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 from benchmarks.common.loading import delimited, tables
 from benchmarks.common.loading.listing import Listing
-from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.unpacking import MAX_NAME
 from benchmarks.common.wording import abridged
 from horovod_dpsgd.errors import DataError
@@ -123,10 +122,8 @@ class Columns(NamedTuple):
         return {role: names[0] for role, names in found.items() if names}
 
 
-def are_predictions(header: Sequence[str], rules: Rules = CURRENT) -> bool:
+def are_predictions(header: Sequence[str]) -> bool:
     """Return whether these columns have the form in which `predict` writes its output."""
-    if rules.suspects_columns:
-        return resemble_predictions(header)
     return any(list(header[: len(names)]) == names for names in PREDICTED)
 
 
@@ -135,15 +132,15 @@ def resemble_predictions(header: Sequence[str]) -> bool:
     return any(set(names) <= set(header) for names in PREDICTED)
 
 
-def holds_predictions(path: Path, rules: Rules = CURRENT) -> bool:
+def holds_predictions(path: Path, are_results: Callable[[Sequence[str]], bool] = are_predictions) -> bool:
     """Like `are_predictions`, for any file. Only its beginning is read, since a corpus may have thousands."""
     if path.suffix.lower() not in (".csv", ".json", ".jsonl") or not os.access(path, os.R_OK):
         return False
     with path.open(encoding="utf-8", errors="replace") as file:
         first = file.read(2**18).removeprefix("[\n").partition("\n")[0]
     if path.suffix.lower() == ".csv":
-        return are_predictions(first.split(","), rules)
-    return are_predictions(re.findall(r'"(\w+)": ', first), rules)
+        return are_results(first.split(","))
+    return are_results(re.findall(r'"(\w+)": ', first))
 
 
 def _name_files(cells: Sequence[str], table: Path, listing: Listing) -> bool:

@@ -78,17 +78,6 @@ def remark(column: str, option: str = OPTION) -> str:
     return f"samples with the same {column} stay on one side of the split ({_without_column(option)} turns that off)"
 
 
-def leak_warning(columns: Mapping[str, np.ndarray], classes: Sequence[Hashable]) -> list[str]:
-    """Return a line if a run that keeps the split of an earlier release ignores groups."""
-    fitting = [name for name, groups in columns.items() if _has_groups(groups, classes)]
-    if not fitting:
-        return []
-    return [
-        f"warning: as in the earlier run, samples with the same {abridged(fitting)} may be on both sides of the split, "
-        "which makes the scores too good: a run without --init-from keeps them together"
-    ]
-
-
 def held_out(digests: np.ndarray, classes: np.ndarray, groups: np.ndarray, fraction: float) -> np.ndarray:
     """Return a mask of the samples to hold out, which keeps groups together, and if possible copies too."""
     names = digests.astype(bytes)

@@ -12,7 +12,6 @@ from typing import NamedTuple
 from benchmarks.common.loading import groups, side_files, splits, tables, unpacking
 from benchmarks.common.loading.columns import Columns, are_predictions, resemble_predictions
 from benchmarks.common.loading.listing import Listing, split_of
-from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import as_text
 from benchmarks.common.wording import abridged, not_read
 from horovod_dpsgd.errors import DataError
@@ -80,7 +79,6 @@ class Manifests:
         choice: How the user selects a table, for messages.
         are_optional: Whether the data have labels without tables. A faulty table is then no error, and `keep_usable`
             must be called.
-        rules: Those of the run.
 
     Attributes:
         tables: Those that are used.
@@ -99,13 +97,11 @@ class Manifests:
         given: Sequence[Path] | None,
         choice: str,
         are_optional: bool = False,
-        rules: Rules = CURRENT,
     ) -> None:
         self.listing = listing
         self.columns = columns
         self.choice = choice
         self.are_optional = are_optional
-        self.rules = rules
         self.predictions: list[str] = []
         self.problems: list[str] = []
         self.remarks: list[str] = []
@@ -152,8 +148,6 @@ class Manifests:
 
     def _search(self) -> list[Table]:
         """Return the manifests. Tables that may be results only count if there is nothing better."""
-        if self.rules.takes_anything:
-            return list(self._manifests(dict(self._headers(self.listing.tables))))
         likely, doubtful, results = self._by_likelihood(self._headers(self.listing.tables + self.listing.lists))
         found = list(self._manifests(likely))
         covered = {table.split or "train" for table in found}
@@ -179,11 +173,11 @@ class Manifests:
         doubtful: Headers = {}
         results: Headers = {}
         for name, header in headers:
-            may_give_way = not side_files.is_documented(name) or (self.rules.suspects_columns and self.are_optional)
+            may_give_way = not side_files.is_documented(name)
             is_doubtful = may_give_way and (resemble_predictions(header) or side_files.has_result_column(header))
-            if are_predictions(header, self.rules) and not self._has_true_targets(header):
+            if are_predictions(header) and not self._has_true_targets(header):
                 self.predictions.append(name)
-            elif side_files.is_named_as_results(name) or (is_doubtful and self.rules.suspects_columns):
+            elif side_files.is_named_as_results(name):
                 results[name] = header
             elif is_doubtful:
                 doubtful[name] = header
@@ -194,7 +188,7 @@ class Manifests:
     def _has_true_targets(self, header: Sequence[str]) -> bool:
         """Return whether what is to be learned is in a column that `predict` does not write, such as a transcript."""
         targets = self.columns.candidates(self.columns.target, header)
-        return bool(targets) and "class" not in targets and not self.rules.suspects_columns
+        return bool(targets) and "class" not in targets
 
     def _headers(self, paths: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
         """Yield the tables that may be manifests, with the names of their columns."""
@@ -232,10 +226,8 @@ class Manifests:
                 columns = self.columns.of(path, self.listing) if has_numbers else self.columns.find(path, header)
                 table = Table(path, self._split(path), columns)
             except tables.MissingColumn as error:
-                names_a_file = any(cell.strip().lower().endswith(self.listing.suffixes) for cell in header)
-                is_list = path.suffix == ".txt" or (names_a_file and self.columns.target == "label")
                 is_likely = has_usual_name(path.name) or self.columns.candidates("file", header)
-                if is_likely or (is_list and not self.rules.takes_anything):
+                if is_likely or self._is_list(path, header):
                     lacking[path] = str(error)
             except DataError as error:
                 if not self.are_optional:
@@ -246,7 +238,7 @@ class Manifests:
                     covered.add(table.split)
                     yield table
         for path, problem in lacking.items():
-            if not (self.rules.takes_anything or self.are_optional or covered & {self._split(path), ""}):
+            if self._may_guess_columns() and not covered & {self._split(path), ""}:
                 try:
                     yield self._table(path)
                     continue
@@ -260,6 +252,14 @@ class Manifests:
                 self.remarks.append(not_read(what, f"if it has some, name their column with {option}"))
             else:
                 self.problems.append(problem)
+
+    def _is_list(self, path: Path, header: Sequence[str]) -> bool:
+        """Return whether a table seems to have no header."""
+        names_a_file = any(cell.strip().lower().endswith(self.listing.suffixes) for cell in header)
+        return path.suffix == ".txt" or (names_a_file and self.columns.target == "label")
+
+    def _may_guess_columns(self) -> bool:
+        return not self.are_optional
 
     def keep_usable(self, check: Callable[[str, list[Rows]], None]) -> None:
         """Keep the optional tables that can be read and pass `check`, which gets a split and rows or raises DataError.

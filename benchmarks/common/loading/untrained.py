@@ -53,6 +53,10 @@ def hold_out(
         remark = f"the held-out part is chosen among the {np.count_nonzero(~is_seen):,} samples that no run has seen"
         if 2 * untrained.sum() < held.sum():
             remark = f"warning: {remark}, and so has {untrained.sum():,} instead of {held.sum():,}"
+    if not untrained.any() and fraction is not None and len(groups):  # as if an earlier run has ignored the groups
+        untrained, remarks = hold_out(samples, earlier, groups[:0], fraction)
+        problem = "earlier runs were trained on samples of every group, so groups are on both sides of the split"
+        return untrained, [*remarks, f"warning: {problem}, which makes the scores too good"]
     if not untrained.any():
         problem = f"earlier runs were trained on {count:,} held-out samples, and no others can take their place"
         return held, [*remarks, f"warning: {problem}: the scores are too good, unless you add new samples"]

@@ -1,21 +1,18 @@
 """Decide which folders and tables of an image data set count, by the rules in docs/data.md."""
 
-import math
 import os
 import unicodedata
 from collections.abc import Sequence
 from functools import cached_property
-from itertools import islice
 from pathlib import Path
 
 import numpy as np
 from pydantic import Field
 
-from benchmarks.common.loading import labels, side_files, splits, tables
-from benchmarks.common.loading.columns import Columns, holds_predictions
+from benchmarks.common.loading import labels, side_files, splits
+from benchmarks.common.loading.columns import Columns
 from benchmarks.common.loading.listing import Listing, subfolders
 from benchmarks.common.loading.manifests import Manifests, Rows, Table, has_usual_name
-from benchmarks.common.loading.rules import Rules
 from benchmarks.common.options import Column, Options
 from benchmarks.common.wording import abridged, not_read
 from benchmarks.cv.loading import class_folders, folder_roles, image_tables
@@ -56,7 +53,6 @@ class DataFolder:
     Args:
         data: The folder, or a manifest in it.
         options: What the user has said about its layout.
-        legacy: As in the recipe.
         classes: Their names, if they are known because a run is to be scored.
         run: The folder of the run, if it has begun already.
 
@@ -65,52 +61,46 @@ class DataFolder:
         folders: Those in `top`, if they are splits.
         given: The tables that the user has named, or None if they are searched for.
         unread: The tables that the search does not look at.
-        has_plain_folders: Whether only train/, test/ and the first choices for val/ are splits.
     """
+
+    manifests_class = Manifests
 
     def __init__(
         self,
         data: Path,
         options: LayoutOptions,
-        legacy: Sequence[str],
         classes: Sequence[str] = (),
         run: Path | None = None,
     ) -> None:
         self.data = data
         self.options = options
         self.known_classes = classes
-        self.rules = Rules.of(legacy)
+        self.run = run
         self.root = data.parent if data.is_file() else data
-        self.has_plain_folders = "class_folders_only" in legacy and not classes
         self.listing = Listing(self.root, SUFFIXES)
         self.remarks: list[str] = []
         self.unread: list[str] = []
         self.top = class_folders.unwrapped(self.root, classes, self._data_folders)
         self.folders = class_folders.split_folders(self._data_folders(self.top))
-        if self.has_plain_folders:
-            self.folders = [path for path in self.folders if path.name in ("train", *splits.FIRST_CHOICE, "test")]
         self.given: list[Path] | None = None
         if data.is_file():
             self.given = [data]
-        elif "class_folders_only" in legacy:
-            self.given = []
         elif options.manifests is not None:
             self.given = [self.root / name for name in options.manifests]
-        elif self.rules.takes_anything and run:
-            self._ignore_later_predictions(run)
         self.manifests = self._find_manifests()
 
     # ---- folders ----
 
     def _data_folders(self, parent: Path) -> list[Path]:
         """Return the folders in `parent` that may be splits or classes."""
-        if self.rules.takes_anything:
-            return subfolders(parent)
         are_confirmed = self.options.manifests == [] and not self.known_classes
         names = [name for name in self.listing.sizes(parent) if name and (are_confirmed or name in self.known_classes)]
-        drops_results = self.rules.drops_result_folders or bool(self.known_classes)  # unless the run has that class
-        found = folder_roles.data_folders(parent, self.listing, drops_results)
+        found = folder_roles.data_folders(parent, self.listing, self._drops_results())
         return sorted({*found, *(parent / name for name in names)})
+
+    def _drops_results(self) -> bool:
+        """Return whether a folder such as outputs/ is no class, however large it is, unless the run has that class."""
+        return bool(self.known_classes)
 
     def not_classes(self) -> list[Path]:
         """Return the folders beside the class folders of data without splits: results, and unlabelled test images."""
@@ -173,28 +163,12 @@ class DataFolder:
         are_optional = False
         if self.given is None and not chosen.get("label"):
             self._ignore_unrelated_tables()
-            are_optional = not self.rules.takes_anything and not any(chosen.values()) and self._has_class_folders()
+            are_optional = not any(chosen.values()) and self._has_class_folders()
         if are_optional:
             self._ignore_undocumented_tables()
         column_option, choice = ADVICE_OF_EVALUATE if self.known_classes else (COLUMN_OPTION, CHOICE)
         columns = Columns(usual, "label", column_option, chosen)
-        return Manifests(self.listing, columns, self.given, choice, are_optional, self.rules)
-
-    def _ignore_later_predictions(self, run: Path) -> None:
-        """For a run that takes any table, leave out what `predict` wrote after the run began.
-
-        Copying the data also makes a table newer. So it stays if the run has no other source for its classes.
-        """
-        begun = min((path.lstat().st_mtime for path in run.glob("*")), default=math.inf)
-        folders = {name for folder in self.listing.counts for name in folder.split("/")}
-        for name in list(self.listing.tables):
-            path = self.root / name
-            if has_usual_name(path.name) or not holds_predictions(path) or path.stat().st_mtime < begun:
-                continue
-            classes = (tables.as_text(row.get("class")) for row in islice(tables.records(path), tables.ROWS))
-            if len(self.listing.tables) > 1 or folders.issuperset(classes):
-                self.listing.tables.remove(name)
-                self.unread.append(name)
+        return self.manifests_class(self.listing, columns, self.given, choice, are_optional)
 
     def _ignore_unrelated_tables(self) -> None:
         """Beside train/CLASS/, other folders may be other data sets, and tables with unusual names may be notes."""
@@ -235,11 +209,11 @@ class DataFolder:
         """Return whether a table's labels are not the names of the class folders, so that it counts however short."""
         folders = {name.casefold() for name in self._class_of_folder.values()}
         classes = {images.classes[label].casefold() for label in np.unique(images.labels)}
-        return not self.rules.tables_need_half and not classes <= folders
+        return not classes <= folders
 
     def may_number_classes(self, table: Table) -> bool:
         """Return whether the class folders keep their names if this table only numbers them."""
-        if self.rules.keeps_class_numbers or self.options.label_column:
+        if self.options.label_column:
             return False
         return side_files.is_documented(table.path.name) and bool(self._class_of_folder)
 

@@ -39,6 +39,7 @@ class DataOptions(LayoutOptions):
         pretrained_size: Without image_size, use the size at which the model's pretrained weights were trained.
         in_memory: Decode the images of tasks imagenet and folder once and keep them in memory. They are then resized
             and cropped to image_size, and flips are their only augmentation.
+        full_decoding: Decode large images at their full size, and never scale them down beforehand.
         pixel_range: The levels of black and white in gray images of more than 8 bits (default: the narrowest common
             range that holds the pixels of a few of them).
         channels_last: Pass images to the network in this memory layout, which may make convolutions faster.
@@ -55,17 +56,14 @@ class DataOptions(LayoutOptions):
     image_size: int | None = Field(None, ge=8)
     pretrained_size: bool = False
     in_memory: bool = False
+    full_decoding: bool = False
     pixel_range: list[float] | None = Field(None, min_length=2, max_length=2)
     channels_last: bool = False
 
     @classmethod
     def of(cls, recipe: Recipe) -> DataOptions:
         """Return the recipe's options. Raises RecipeError if one is unknown, invalid or not for the recipe's task."""
-        defaults = {"interim_samples": None} if "unbounded_evaluations" in recipe.legacy else {}
-        given = recipe.data_options
-        if "mirrored_images" in recipe.legacy and recipe.data_options.get("flips") is None:
-            given = given | {"flips": True}
-        options = parse(cls, "data_options", defaults | given)
+        options = parse(cls, "data_options", recipe.data_options)
         data_set = data_set_of(recipe)
         any_size = data_set.any_size
         size = data_set.size

@@ -26,7 +26,7 @@ def data_folders(parent: Path, listing: Listing, drops_results: bool) -> list[Pa
     Args:
         parent: The folder that holds them.
         listing: The images of the data set.
-        drops_results: As `Rules.drops_result_folders`.
+        drops_results: Whether outputs/ is never a class, nor reports/ if it is less than half as large as a class.
     """
     by_name = listing.sizes(parent)
     sizes = {path: by_name[path.name] for path in subfolders(parent)}

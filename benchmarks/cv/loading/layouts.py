@@ -43,8 +43,8 @@ def find_parts(
     heldout: Sequence[str] = splits.HELD_OUT,
     options: LayoutOptions = DEFAULTS,
     may_hold_out: bool = True,
-    legacy: Sequence[str] = (),
     run: Path | None = None,
+    kind: type[Layout] | None = None,
 ) -> list[ImageFiles]:
     """Return the training part and the held-out part of a folder or manifest.
 
@@ -54,13 +54,13 @@ def find_parts(
         options: What the user has said about the layout.
         may_hold_out: Whether a fraction of each class is held out otherwise. A named data set must have its own split,
             or its results would not be comparable.
-        legacy: As in the recipe.
         run: The folder of the run, if it has begun already.
+        kind: The class that reads the folder (default: `Layout`).
 
     Raises:
         DataError: If the data are unusable.
     """
-    layout = _Layout(data, options, legacy, run=run)
+    layout = (kind or Layout)(data, options, run=run)
     return layout.once((heldout, may_hold_out), lambda: layout.parts(heldout, may_hold_out))
 
 
@@ -69,20 +69,23 @@ def read_split(
     split: str | None,
     classes: Sequence[str],
     options: LayoutOptions = DEFAULTS,
-    legacy: Sequence[str] = (),
     run: Path | None = None,
+    kind: type[Layout] | None = None,
 ) -> ImageFiles:
     """Return the labelled images of a split; by default of valid, else of test, else all. No training split is needed.
 
     The labels are indices into `classes`, of which some may have no images. Raises DataError if the split is missing,
     or has another class. The other arguments are as in `find_parts`.
     """
-    layout = _Layout(data, options.model_copy(update={"group_column": None}), legacy, classes, run)
+    layout = (kind or Layout)(data, options.model_copy(update={"group_column": None}), classes, run)
     return layout.once((split, classes), lambda: [layout.only(split, tuple(classes)).with_digests(PROBES)])[0]
 
 
-class _Layout(DataFolder):
-    """Reads the splits of a data folder."""
+class Layout(DataFolder):
+    """Reads the splits of a data folder.
+
+    The rules are frozen, and tests/released/layouts holds them to that. A folder that they misread needs a manifest.
+    """
 
     _renamed: dict[str, str]  # as in `image_tables.read`
 
@@ -102,7 +105,7 @@ class _Layout(DataFolder):
         tables = self.manifests.tables
         if not tables:
             return with_ranges(make())
-        options = self.options.model_dump(include=set(LayoutOptions.model_fields)), self.rules
+        options = self.options.model_dump(include=set(LayoutOptions.model_fields)), type(self).__name__
         files = self.data, fingerprint(table.path for table in tables), sorted(self.listing.counts.items())
         return with_ranges(image_tables.cached((request, options, tables, files, self.all_remarks()), make))
 
@@ -116,8 +119,8 @@ class _Layout(DataFolder):
             at_most = None if compares else PROBES
             train = self._without(train, other).with_digests(at_most)
             other = other.with_digests(at_most)
-            if compares and not self.rules.allows_leaks:
-                train = holding_out.without_copies(train, other)
+            if compares:
+                train = self._without_copies(train, other)
         elif may_hold_out or self.options.heldout_fraction:
             train, other = self._hold_out(train, compares)
         else:
@@ -133,14 +136,20 @@ class _Layout(DataFolder):
         return [train, other]
 
     def _training_folders(self) -> ImageFiles:
+        self._check_has_true_labels()
+        train = self._from_folders("train") or self._unsplit("train")
+        self._check_classes(train)
+        return train
+
+    def _check_has_true_labels(self) -> None:
         has_one_folder = sum(splits.of_folder(folder) not in splits.HELD_OUT for folder in self.listing.counts) < 2
-        if self.manifests.predictions and has_one_folder and not self.rules.suspects_columns:
+        if self.manifests.predictions and has_one_folder:
             table = self.root / self.manifests.predictions[0]
             raise DataError(f"the only labels are in {table}, which predict wrote: to use them, pass it as --data-dir")
-        train = self._from_folders("train") or self._unsplit("train")
-        if self.given is None and not self.rules.takes_anything:
+
+    def _check_classes(self, train: ImageFiles) -> None:
+        if self.given is None:
             self.remarks += folder_roles.check_classes(train.root, train.classes)
-        return train
 
     def _heldout_split(self, names: Sequence[str], train: ImageFiles) -> ImageFiles | None:
         try:
@@ -159,6 +168,9 @@ class _Layout(DataFolder):
             return {}
         rows = self._training_rows() or self.manifests.rows("valid") or self.manifests.rows("test")
         renamed = self.numbered_classes(rows)
+        known = set(self.known_classes)
+        if known >= renamed.keys() and not known >= set(renamed.values()):  # the run's classes are the numbers
+            return {}
         if renamed and not self.known_classes:
             table = rows[0].table
             option = COLUMN_OPTION.format("label").replace("NAME", table.columns["label"])
@@ -174,18 +186,21 @@ class _Layout(DataFolder):
         if self.options.group_column is None and rows:
             images = self._with_groups(images, rows)
         if compares:
-            return holding_out.split(images.with_digests(), fraction, joins_copies=not self.rules.takes_anything)
+            return self._split(images.with_digests(), fraction)
         if self.options.find_copies is None:
             advice = "--set data_options.find_copies=true checks"
             self.remarks.append(f"warning: copies may be on both sides of the split: {advice}")
         return [part.with_digests(PROBES) for part in holding_out.split(images, fraction, joins_copies=False)]
 
+    def _split(self, images: ImageFiles, fraction: float) -> Sequence[ImageFiles]:
+        return holding_out.split(images, fraction, joins_copies=True)
+
+    def _without_copies(self, train: ImageFiles, heldout: ImageFiles) -> ImageFiles:
+        return holding_out.without_copies(train, heldout)
+
     def _with_groups(self, images: ImageFiles, rows: list[Rows]) -> ImageFiles:
         """Return the images with the groups that a column of their tables has, such as the patients that they show."""
         columns = image_tables.possible_groups(rows, images)
-        if self.rules.allows_leaks:
-            self.remarks += groups.leak_warning(columns, images.labels.tolist())
-            return images
         column = groups.choose(columns, images.labels.tolist(), images.source)
         if not column:
             return images
@@ -211,11 +226,11 @@ class _Layout(DataFolder):
     def _in_order(self, names: Sequence[str]) -> list[tuple[str, Fits | None]]:
         """Return the splits by rank: val, then dev and eval, then class folders in test/, and then holdout."""
         wanted: list[tuple[str, Fits | None]] = []
-        if names and names[0] == "valid" and not self.rules.takes_anything:
+        if names and names[0] == "valid":
             wanted.append(("valid", _is_first_choice))
             has_test = self.top / "test" in self.folders and self.class_sizes("test")
-            if has_test and not self.rules.test_precedes_dev:
-                wanted.append(("valid", _is_second_choice))
+            if has_test:
+                wanted.append(("valid", is_second_choice))
             if has_test and "test" in names:
                 wanted.append(("test", None))
         return wanted + [(name, None) for name in names]
@@ -291,21 +306,23 @@ class _Layout(DataFolder):
         self, split: str, classes: tuple[str, ...] | None = None, fits: Fits | None = None
     ) -> ImageFiles | None:
         folders = [path for path in self.folders if not fits or fits(path.name)]
-        if classes and fits is _is_second_choice:  # eval/ may hold the results on test/
+        if classes and fits is is_second_choice:  # eval/ may hold the results on test/
             folders = [path for path in folders if _has_any_class(classes_parent(path), classes)]
         folder = splits.folder_of(split, folders)
         if not folder:
             return None
         folder = classes_parent(folder)
-        has_few_folders = len(subfolders(folder)) < 2
-        is_unlabelled = classes and has_few_folders and not _has_any_class(folder, classes)
-        if is_unlabelled and (split == "test" or self.manifests.tables) and not self.has_plain_folders:
+        if classes and self._is_unlabelled(folder, split, classes):
             what = f"{folder}, which has no class folders and is left for prediction"
             self.remarks.append(not_read(what, self.manifests.choice))
             return None
-        if self.manifests.problems and not classes and has_few_folders:
+        if self.manifests.problems and not classes and len(subfolders(folder)) < 2:
             raise DataError(self.manifests.problems[0])
         return class_folders.find(folder, classes)
+
+    def _is_unlabelled(self, folder: Path, split: str, classes: Sequence[str]) -> bool:
+        has_classes = len(subfolders(folder)) >= 2 or _has_any_class(folder, classes)
+        return not has_classes and (split == "test" or bool(self.manifests.tables))
 
     def _unsplit(self, split: str, classes: tuple[str, ...] | None = None) -> ImageFiles:
         """Return the images of a folder of class folders. Raises DataError if it has splits or manifests instead."""
@@ -398,5 +415,5 @@ def _is_first_choice(name: str) -> bool:
     return splits.spelling_in(name) in splits.FIRST_CHOICE
 
 
-def _is_second_choice(name: str) -> bool:
+def is_second_choice(name: str) -> bool:
     return splits.spelling_in(name) in splits.SECOND_CHOICE

@@ -15,7 +15,7 @@ from benchmarks.common.loading import splits
 from benchmarks.common.wording import abridged
 from benchmarks.cv.loading import holding_out, layouts
 from benchmarks.cv.loading.image_files import ImageFiles, joined, spread, with_ranges
-from benchmarks.cv.loading.layouts import LayoutOptions
+from benchmarks.cv.loading.layouts import Layout, LayoutOptions
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training.storage.data_changes import Changes, Samples, are_many, are_renamed
 from horovod_dpsgd.training.storage.data_record import (
@@ -35,7 +35,7 @@ class Search(NamedTuple):
 
     Attributes:
         options: What the user has said about the layout.
-        legacy: As in the recipe.
+        layout: The class that reads the folder.
         record: That of the run. If there is one, exactly its images are found.
         run: The folder of the run, if it has begun already.
         earlier: What the initial weights were trained on, which is not held out.
@@ -43,7 +43,7 @@ class Search(NamedTuple):
     """
 
     options: LayoutOptions
-    legacy: Sequence[str] = ()
+    layout: type[Layout] = Layout
     record: DataRecord | None = None
     run: Path | None = None
     earlier: TrainedSamples | None = None
@@ -59,7 +59,7 @@ class Search(NamedTuple):
         if self.split:
             may_hold_out = self.split == "train"
             heldout = [] if may_hold_out else [self.split]
-        train, held = layouts.find_parts(data, heldout, self.options, may_hold_out, self.legacy, self.run)
+        train, held = layouts.find_parts(data, heldout, self.options, may_hold_out, self.run, self.layout)
         if self.earlier is None:
             return [train, held]
         fraction = self.options.heldout_fraction or splits.FRACTION
@@ -67,10 +67,11 @@ class Search(NamedTuple):
 
     def like(self, record: DataRecord, root: Path) -> Search:
         """Return a search for the present images, in the tables and splits that a run has chosen."""
-        options = self.options
+        # The record says which side an image is on, so a search needs no groups, and must not leave out copies
+        options = self.options.model_copy(update={"group_column": "", "find_copies": False})
         if record.tables and all((root / table).is_file() for table in record.tables):
             options = options.model_copy(update={"manifests": list(record.tables)})
-        return Search(options, self.legacy, run=self.run, split=record.heldout.split)
+        return Search(options, self.layout, run=self.run, split=record.heldout.split)
 
 
 def folder_of(data: Path) -> Path:

@@ -49,10 +49,10 @@ class SharedProgress:
 
 def language_task(text: Path, width: int, **data_options: int) -> LanguageTask:
     """Return the task of the recipe novels-cpu for any text."""
-    data_options = {"heldout_blocks": 1024} | data_options
-    keys = {"task": "text", "device": "cpu", "data_dir": text, "data_options": data_options}
+    # The tokens of the published runs, so that new losses can be compared with theirs
+    options = {"heldout_blocks": 1024, "tokenize": "lines"} | data_options
+    keys = {"task": "text", "device": "cpu", "data_dir": text, "data_options": options}
     keys["model_options"] = {"width": width, "hidden": 4 * width}
-    keys["data_version"] = 1  # the tokens of the published runs, so that new losses can be compared with theirs
     return LanguageTask(recipe_file.load("novels-cpu", Path(__file__).parents[2] / "nlp/recipes", keys))
 
 

@@ -132,18 +132,20 @@ def labelled(path: Path, folder: Path, learners: Learners) -> Comparison:
 def _ours(
     kind: Callable[..., Task], recipe: Recipe, steps: int, learners: Learners
 ) -> dict[str, Callable[[], Measured]]:
-    """Return our loop as it trains a new run, and as it resumes one whose batches were not grouped."""
+    """Return our loop as it is, and with batches that are not grouped by length."""
 
-    def train(own_recipe: Recipe) -> Measured:
+    def train(own_recipe: Recipe, is_grouped: bool = True) -> Measured:
         task: Any = kind(own_recipe, may_fetch=False)
+        if not is_grouped:
+            task.micro_batches = partial(Task.micro_batches, task)
         task.heldout_samples = 1  # shortens the final evaluation, which is not timed
         meter = Meter(task.make_model)
         task.make_model = meter.make_model
         return meter.measure(partial(loops.train_ours, own_recipe, loops.Timed(task), learners))
 
     half_the_steps = steps // 2  # since they take twice as long
-    ungrouped = recipe.model_copy(update={"legacy": ["ungrouped_batches"], "max_steps": half_the_steps})
-    return {"ours": partial(train, recipe), "ours without groups": partial(train, ungrouped)}
+    shorter = recipe.model_copy(update={"max_steps": half_the_steps})
+    return {"ours": partial(train, recipe), "ours without groups": partial(train, shorter, is_grouped=False)}
 
 
 def _save(model: Any, tokenizer: Any, folder: Path) -> None:

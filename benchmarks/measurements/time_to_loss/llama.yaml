@@ -5,8 +5,8 @@ model: benchmarks/measurements/time_to_loss/network.py:SleepingLlama
 model_options:
   width: 32
   seconds_per_sequence: 0.01
-data_version: 1             # the tokens of the simulated runs
 data_options:
+  tokenize: lines           # the tokens of the simulated runs
   block_size: 32
   vocabulary: 2000
   heldout: valid

@@ -64,7 +64,7 @@ class TextClassifier(TextModel, RecordedClassifier):
         return self._evaluate_samples(samples, str(data), learners)
 
     def find_as_recorded(self, data: Path, record: DataRecord) -> DataRecord:
-        files, reader = find_files(data, self.recipe, self._options, record, _stay_silent)
+        files, reader = find_files(data, self._options, record, _stay_silent, record.classes)
         train, heldout = reader.parts(files)
         classes = tuple(sorted({label for _, label in (*train, *heldout)}))
         if set(classes) <= set(record.classes):
@@ -72,8 +72,8 @@ class TextClassifier(TextModel, RecordedClassifier):
         return labelled.make_record((train, heldout, classes), files)
 
     def find_version(self, data: Path, record: DataRecord) -> Found:
-        files, reader = find_files(data, self.recipe, self._options, None, _stay_silent)
-        parts, group_column = new_parts(files, reader, self.recipe, self._options, record.earlier)
+        files, reader = find_files(data, self._options, None, _stay_silent, record.classes)
+        parts, group_column = new_parts(files, reader, self._options, record.earlier)
         samples = [*parts[0], *parts[1]]
 
         def evaluate(scored: np.ndarray, description: str, learners: Learners) -> Evaluation:
@@ -118,7 +118,7 @@ class TextClassifier(TextModel, RecordedClassifier):
         if text.reader or not (self._is_of_passages and set(names.values()) & set(self._classes)):
             return reader.part(text, folder, part)
         remark(f"read {layouts.listed(text.paths)} as running text: all passages are used")
-        how = self.saved_tokenizer(), options.block_size - 2, self.recipe.data_version == 1, speaks
+        how = self.saved_tokenizer(), options.block_size - 2, options.tokenize == "lines", speaks
         return [(passage, name) for path, name in names.items() for passage in passage_task.cut(path, *how)]
 
     def _batch(self, samples: Sequence[Sample]) -> Batch:

@@ -18,7 +18,6 @@ from benchmarks.common.inputs import with_cells
 from benchmarks.common.options import parse
 from benchmarks.common.trained_model import Evaluation, Prediction, Request, describe_part, progress
 from benchmarks.nlp import exporting, models
-from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.inference import inputs
 from benchmarks.nlp.inference.generation import Continuation
 from benchmarks.nlp.inference.spelling import Spelling
@@ -35,6 +34,7 @@ from benchmarks.nlp.loading.tokenizing import (
     for_transformers,
     read_tokenizer,
 )
+from benchmarks.nlp.migrate import chats
 from benchmarks.nlp.models import experts, hugging_face, output_layer, vocabulary
 from benchmarks.nlp.models.own import OwnLanguageModel
 from horovod_dpsgd.errors import DataError, ModelError
@@ -53,7 +53,7 @@ class LanguageModel(TextModel):
         super().__init__(*args)
         self._options = parse(DataOptions, "data_options", self.recipe.data_options)
         self._is_chat = self.recipe.task == "chat"
-        self._by_lines = self.recipe.data_version == 1 and not self._is_chat
+        self._by_lines = self._options.tokenize != "whole" and not self._is_chat
 
     # ---- evaluate ----
 
@@ -95,13 +95,13 @@ class LanguageModel(TextModel):
         if text.reader or self._is_chat or (self._options.columns() and not data_dir):
             # As in training, where a tokenizer that was yet to be trained could not add its end token to records
             tokenizing = None if self._options.vocabulary else self._tokenizing
-            text = dialogues.select(text, self._options.columns(), tokenizing, self.recipe.chat_version)
+            text = dialogues.select(text, self._options.columns(), tokenizing, self._options.whole_answers)
         if not isinstance(text, dialogues.Dialogues):
-            text = as_tokenized(text, self.recipe.data_version, self.recipe.legacy)
+            text = as_tokenized(text, self._options.tokenize)
         tokens = token_files.load(text, self.saved_tokenizer(self._is_chat), text.paths[0].stem, verify=speaks)
         if len(tokens.numbers) < 2:
             raise DataError(f"{text.paths[0]} has fewer than two tokens, so none can be predicted")
-        task = (ChatTask if self._is_chat else LanguageTask)(self.recipe, speaks, scored=tokens)
+        task = (chats.open_task if self._is_chat else LanguageTask)(self.recipe, speaks, scored=tokens)
         for line in (*text.remarks, *(f"warning: {warning}" for warning in tokens.warnings)):
             task.say(line)
         task.data = f"{layouts.listed(text.paths)} ({tokens.lines:,} {text.unit}, {len(tokens.numbers):,} tokens)"
@@ -194,7 +194,7 @@ class LanguageModel(TextModel):
             self._tokenizer,
             template,
             answers_only=True,
-            chat_version=self.recipe.chat_version,
+            whole_answers=self._options.whole_answers,
         )
         part = records.with_open_answer(given.text, given.others)
         return dialogues.prompt_and_closing(part, self._encoder.tokenizer)

@@ -1,20 +1,15 @@
-"""Tell conversations apart, choose those to hold out, and recognize those that earlier runs were trained on.
-
-A conversation is known by its tokens. Before `KNOWN_BY_TOKENS` its mask counted too, so a run's record of its samples
-can be compared only with conversations that are masked and cut as that run's were.
-"""
+"""Tell conversations apart by their tokens, whatever their masks are, and choose those to hold out."""
 
 import math
 import zlib
-from collections.abc import Iterable
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 
 import numpy as np
 
 from benchmarks.nlp.loading.token_files import Tokens
 from benchmarks.nlp.loading.tokenizing import ANSWER, FIRST, TOKEN
-from horovod_dpsgd.training.storage.data_record import digest
-
-KNOWN_BY_TOKENS = 3  # the first `chat_version` whose split and record do not depend on the masks
+from horovod_dpsgd.training.storage.data_record import DataRecord, digest
 
 
 def conversations(tokens: Tokens) -> list[np.ndarray]:
@@ -27,17 +22,18 @@ def has_answer(sample: np.ndarray) -> bool:
     return bool((sample & ANSWER).any())
 
 
-def digests(samples: Iterable[np.ndarray], chat_version: int = KNOWN_BY_TOKENS) -> np.ndarray:
-    """Return what a run of this version records of each sample."""
-    return np.fromiter((digest(_identity(sample, chat_version)) for sample in samples), np.uint64)
+def digests(samples: Iterable[np.ndarray]) -> np.ndarray:
+    """Return what a run records of each sample."""
+    return np.fromiter((digest(_identity(sample)) for sample in samples), np.uint64)
 
 
-def held_out(samples: Iterable[np.ndarray], chat_version: int, share: float, joins_copies: bool = True) -> np.ndarray:
-    """Return the indices of the samples to hold out: those with the lowest checksums, and their copies.
+def held_out(samples: Iterable[np.ndarray], share: float) -> np.ndarray:
+    """Return the indices of the samples to hold out. Unlike the end of a sorted file, they are a fair sample."""
+    return lowest(np.array([zlib.crc32(_identity(sample)) for sample in samples]), share)
 
-    Unlike the end of a sorted file, they are a fair sample.
-    """
-    checksums = np.array([zlib.crc32(_identity(sample, chat_version)) for sample in samples])
+
+def lowest(checksums: np.ndarray, share: float, joins_copies: bool = True) -> np.ndarray:
+    """Return the indices of the lowest checksums, and of their copies unless these are all the others."""
     count = math.ceil(share * len(checksums))
     chosen = checksums.argsort(kind="stable")[:count]
     with_copies = np.flatnonzero(np.isin(checksums, checksums[chosen]))
@@ -46,5 +42,15 @@ def held_out(samples: Iterable[np.ndarray], chat_version: int, share: float, joi
     return chosen
 
 
-def _identity(sample: np.ndarray, chat_version: int) -> bytes:
-    return (sample & TOKEN if chat_version >= KNOWN_BY_TOKENS else sample).tobytes()
+def as_recorded(samples: np.ndarray, record: DataRecord) -> Iterator[np.ndarray | None]:
+    """Yield the record's training samples and its held-out ones, in their order. None for a part that lacks some."""
+    places = defaultdict(list)
+    for index, key in reversed(list(enumerate(digests(samples).tolist()))):  # so that `pop` takes the first copy
+        places[key].append(index)
+    for part in (record.train, record.heldout):
+        found = [places[key].pop() for key in part.digests.tolist() if places[key]]
+        yield samples[found] if len(found) == len(part.digests) else None
+
+
+def _identity(sample: np.ndarray) -> bytes:
+    return (sample & TOKEN).tobytes()

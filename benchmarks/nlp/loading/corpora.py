@@ -17,7 +17,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from benchmarks.common.cache import cache_folder, locked
-from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.wording import abridged, not_read
 from benchmarks.nlp.loading import dialogues, layouts
 from benchmarks.nlp.loading.split_files import SplitFiles
@@ -85,8 +84,8 @@ def find(
     columns: tuple[str, ...] | None = None,
     tokenizing: ExistingTokenizer | None = None,
     record: DataRecord | None = None,
-    rules: Rules = CURRENT,
-    chat_version: int = dialogues.WHOLE_ANSWERS,
+    files: SplitFiles | None = None,
+    whole_answers: bool = True,
 ) -> CorpusFiles:
     """Return the corpus of a task.
 
@@ -94,9 +93,9 @@ def find(
 
     Args:
         heldout: "valid" or "test".
-        columns, tokenizing, chat_version: As in `dialogues.select`.
+        columns, tokenizing, whole_answers: As in `dialogues.select`.
         record: That of the run, whose files are then used.
-        rules: Those of the run, if it has no record.
+        files: Those to use otherwise (default: they are searched for).
     """
     if task not in CORPORA:
         raise DataError(f"unknown task {task!r}: choose one of {', '.join(CORPORA)}")
@@ -105,11 +104,11 @@ def find(
         data_dir = fetched_wikitext(may_fetch)
     if data_dir is None:
         raise DataError(f"task {task} needs --data-dir DIR (or --synthetic): {corpus.help}")
-    files = SplitFiles.recorded(record, data_dir) or _search(corpus, data_dir, heldout, rules)
+    files = SplitFiles.recorded(record, data_dir) or files or _search(corpus, data_dir, heldout)
     train = files.train
     kept = files.heldout
-    train = dialogues.select(train, columns, tokenizing, chat_version)
-    kept = kept and dialogues.select(kept, columns, tokenizing, chat_version)
+    train = dialogues.select(train, columns, tokenizing, whole_answers)
+    kept = kept and dialogues.select(kept, columns, tokenizing, whole_answers)
     for text in filter(None, (train, kept)) if may_fetch else ():
         for line in text.remarks:
             say(line)
@@ -118,11 +117,11 @@ def find(
     return CorpusFiles(corpus.title or layouts.title(files.folder, data_dir), train, kept, files)
 
 
-def _search(corpus: Corpus, data_dir: Path, heldout: str, rules: Rules) -> SplitFiles:
-    folder, train = layouts.training_part(data_dir, corpus.folders, corpus.help, rules=rules)
+def _search(corpus: Corpus, data_dir: Path, heldout: str) -> SplitFiles:
+    folder, train = layouts.training_part(data_dir, corpus.folders, corpus.help)
     if not train.reader and layouts.is_url_list(train.paths[0]):
         raise DataError(f"{train.paths[0]} is a list of addresses, not a text to train on: {corpus.help}")
-    split, kept = layouts.heldout_part(folder, heldout, train, rules=rules)
+    split, kept = layouts.heldout_part(folder, heldout, train)
     if not kept and (other := next((part for part in ("valid", "test") if layouts.find(folder, part)), None)):
         advice = f"--set data_options.heldout={other} uses its {other} part"
         raise DataError(f"{folder} holds no {heldout} part to evaluate on, but {layouts.contents(folder)}: {advice}")

@@ -4,7 +4,6 @@ Without a chat template, a sample is the prompt, the answer and the end-of-seque
 first two, unless white space already does. A conversation is skipped if the template drops a tool call of it.
 """
 
-import re
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -18,11 +17,8 @@ from benchmarks.nlp.loading.tokenizing import ExistingTokenizer, SavedTokenizer,
 from horovod_dpsgd.errors import DataError
 
 FORMAT = 2  # increase it when the same records give another text
-MISREAD = re.compile(r"""["'](history|context|tools|tool_calls|function\w*|\w+_kwargs)["']:|'prompt': .[<\[]""")
 CHATS = (("messages",), ("conversations",))
 PAIRS = (("instruction", "output"), ("prompt", "completion"), ("instruction", "response"))
-WHOLE_ANSWERS = 2  # the first `chat_version` that trains what a template puts between its prompt and an answer
-LIMITED_SIZE = 2  # the first `chat_version` that tokenizes only the beginning of a huge conversation
 ESSENTIAL = {"tool_calls", "the content of user messages"}  # without these, a model would learn to invent answers
 OPTIONAL = ("system", "input", "context", "history", "tools", "functions", "chat_template_kwargs")  # columns
 NAME_COLUMNS = (
@@ -39,12 +35,12 @@ def select(
     text: Text,
     named: tuple[str, ...] | None,
     tokenizing: ExistingTokenizer | SavedTokenizer | None,
-    chat_version: int = WHOLE_ANSWERS,
+    whole_answers: bool = True,
 ) -> Text:
     """Return the text in the named columns, or in the first known layout of the files. Text files need neither.
 
     Args:
-        chat_version: As in the recipe.
+        whole_answers: As in `Dialogues`.
     """
     answers_only = bool(tokenizing and tokenizing.marks_answers)
     if not (text.reader or named or answers_only):
@@ -61,7 +57,7 @@ def select(
     how = "by the tokenizer's chat template" if template else "as plain text, since the tokenizer has no chat template"
     remark = f"{text.paths[0]}: the records ({', '.join(columns)}) are rendered {how}"
     remarks = (*text.remarks, remark)
-    return Dialogues(text.paths, text.reader, remarks, columns, tokenizer, template, answers_only, chat_version)
+    return Dialogues(text.paths, text.reader, remarks, columns, tokenizer, template, answers_only, whole_answers)
 
 
 def _first_row(text: Text, layouts: Sequence[tuple[str, ...]]) -> tuple[tuple[str, ...], object]:
@@ -83,7 +79,7 @@ class Dialogues(Text):
     tokenizer: Any = None  # of transformers; None if it is yet to be trained
     template: object = None
     answers_only: bool = False  # whether the loss covers only the answers
-    chat_version: int = WHOLE_ANSWERS  # as in the recipe
+    whole_answers: bool = True  # whether an answer begins after the generation prompt, or only with its content
     unit = "records"
     size_unit = "record"  # to count characters, every record would have to be rendered
 
@@ -94,8 +90,7 @@ class Dialogues(Text):
 
     @property
     def _whole_answers(self) -> bool:
-        """Whether the marked tokens are all those after the generation prompt's."""
-        return self.answers_only and self.chat_version >= WHOLE_ANSWERS
+        return self.answers_only and self.whole_answers
 
     def _measure(self) -> int:
         return sum(1 for _ in self.rows(self.columns))
@@ -107,11 +102,6 @@ class Dialogues(Text):
     def _special_tokens(self) -> tuple[str, ...]:
         added = [token.content for token in self.tokenizer.added_tokens_decoder.values() if token.special]
         return (*self.tokenizer.all_special_tokens, *added)
-
-    def was_misread(self) -> bool:
-        """Return whether the first `FORMAT` may have rendered these records differently."""
-        records = (repr(values[-1]).lower() for *_, values in self.rows((*self.columns, tables.RECORD)))
-        return "strftime_now" in str(self.template) or any(map(MISREAD.search, records))
 
     def parts(self) -> Iterator[Part]:
         read = {column.strip().lower() for column in self.columns}
@@ -133,7 +123,7 @@ class Dialogues(Text):
         """
         part = self._with_placeholder(prompt, others)
         ((start, end),) = part.answers
-        from_content = replace(self, chat_version=WHOLE_ANSWERS - 1)
+        from_content = replace(self, whole_answers=False)
         ((content, _),) = from_content._with_placeholder(prompt, others).answers
         start = max(start, len(part.text[:content].rstrip(" ")))
         return part._replace(answers=((start, end),))
@@ -164,8 +154,7 @@ class Dialogues(Text):
 
     def _shortened(self, part: Part) -> Part:
         """Drop the end of a huge conversation, which would be truncated after it has taken gigabytes to tokenize."""
-        is_limited = self.chat_version >= LIMITED_SIZE  # earlier runs resume with the data that they began with
-        if not (is_limited and self.answers_only) or len(part.text) <= limits.MAX_CONVERSATION:
+        if not self.answers_only or len(part.text) <= limits.MAX_CONVERSATION:
             return part
         size = limits.MANY_CHARACTERS
         answers = [(start, min(end, size)) for start, end in part.answers if start < size]

@@ -14,7 +14,6 @@ from typing import NamedTuple
 import numpy as np
 
 from benchmarks.common.loading import groups, labels, limits, splits, tables, untrained
-from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import MissingColumn, are_shards, as_bytes
 from benchmarks.common.wording import abridged, not_read, say_nothing
 from benchmarks.nlp.loading import layouts
@@ -26,7 +25,8 @@ from horovod_dpsgd.training.storage.data_changes import Samples
 from horovod_dpsgd.training.storage.data_record import DataRecord, Part, TrainedSamples, digest
 
 EXPECTED = "expected is a labelled CSV, JSON Lines, parquet or fastText file, train/CLASS/*.txt or train/CLASS.txt"
-NOT_A_CLASS = re.compile(r"((?i:read.?me)|LICEN[CS]E|COPYING|CITATION|CHANGELOG)\b")  # but license.txt is a class
+# license.txt, in lower case, is a class
+NOT_A_CLASS = layouts.Unwanted(re.compile(r"((?i:read.?me)|LICEN[CS]E|COPYING|CITATION|CHANGELOG)\b"))
 Say = Callable[[str], None]
 Row = tuple[Path, str, str, object]  # the file or class folder, the place for messages, the text and the label
 
@@ -119,22 +119,19 @@ def are_numbers(classes: Iterable[str]) -> bool:
     return all(map(labels.INTEGER.fullmatch, classes))
 
 
-def find(data: Path, split: str, reader: Reader, rules: Rules = CURRENT) -> SplitFiles:
+def find(data: Path, split: str, reader: Reader) -> SplitFiles:
     """Return the files in a folder or table.
 
     Args:
         split: That to hold out.
-        rules: Those of the run.
     """
-    folder, train = layouts.training_part(data, ["passages"], EXPECTED, NOT_A_CLASS, layouts.TABLES, rules)
+    folder, train = layouts.training_part(data, ["passages"], EXPECTED, NOT_A_CLASS, layouts.TABLES)
 
     def has_classes(test: Text, folder: Path) -> bool:
         return bool(reader.labels_in(test, folder, "test") & reader.labels_in(train, folder, "train"))
 
-    split, heldout = layouts.heldout_part(folder, split, train, NOT_A_CLASS, rules, has_classes)
-    has_usual_name = layouts.find(folder, split, NOT_A_CLASS, rules) is not None
-    if heldout and not has_usual_name and _has(heldout, reader.columns) != _has(train, reader.columns):
-        heldout = None  # as eval.csv with scores
+    split, heldout = layouts.heldout_part(folder, split, train, NOT_A_CLASS, has_classes)
+    heldout = without_scores(SplitFiles(data, folder, train, heldout, split), reader.columns).heldout
     if split == "test" and not heldout:
         raise DataError(f"--data-dir {data} has no test part, which data_options.heldout asks for")
     unread = _unread(data, folder, train, heldout.paths if heldout else (), reader.columns)
@@ -149,7 +146,14 @@ def find(data: Path, split: str, reader: Reader, rules: Rules = CURRENT) -> Spli
     return SplitFiles(data, folder, train, heldout, split)
 
 
-def find_group_column(files: SplitFiles, reader: Reader, named: str | None, rules: Rules = CURRENT) -> str | None:
+def without_scores(files: SplitFiles, columns: Sequence[str]) -> SplitFiles:
+    """Drop a held-out split that has neither a usual name nor the training split's columns, as eval.csv with scores."""
+    if not files.heldout or layouts.find(files.folder, files.split, NOT_A_CLASS):
+        return files
+    return files if _has(files.heldout, columns) == _has(files.train, columns) else files._replace(heldout=None)
+
+
+def find_group_column(files: SplitFiles, reader: Reader, named: str | None) -> str | None:
     """Return the column whose groups stay together in the run's own split. Raises DataError if several fit.
 
     Args:
@@ -161,10 +165,6 @@ def find_group_column(files: SplitFiles, reader: Reader, named: str | None, rule
     if not columns:
         return None
     classes = [tables.as_text(label) for *_, label in _rows(files.train, files.folder, "train", reader.columns)]
-    if rules.allows_leaks:
-        for line in groups.leak_warning(columns, classes):
-            reader.say(line)
-        return None
     column = groups.choose(columns, classes, files.train.paths[0])
     if column:
         reader.say(groups.remark(column))

@@ -18,12 +18,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice, product
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.common.loading import splits
-from benchmarks.common.loading.columns import holds_predictions
+from benchmarks.common.loading.columns import are_predictions, holds_predictions
 from benchmarks.common.loading.ignored_files import is_ignored
 from benchmarks.common.loading.labels import DOCUMENTATION
-from benchmarks.common.loading.rules import CURRENT, Rules
 from benchmarks.common.loading.tables import READERS, Reader, csv_rows, missing_shards
 from benchmarks.common.wording import abridged, not_read
 from benchmarks.nlp.loading.texts import Text
@@ -61,13 +61,27 @@ LEFT_OUT = {  # why files are left out of a part, and what changes that
 CanScore = Callable[[Text, Path], bool]  # whether a split in this folder has labels
 
 
+class Unwanted(NamedTuple):
+    """The files that are about the data, and not part of them.
+
+    Attributes:
+        names: Matches the names of such text files.
+        are_results: Tells such a table by its columns.
+    """
+
+    names: re.Pattern[str] = DOCUMENTATION
+    are_results: Callable[[Sequence[str]], bool] = are_predictions
+
+
+USUALLY_UNWANTED = Unwanted()
+
+
 def training_part(
     data: Path,
     names: Sequence[str],
     expected: str,
-    about: re.Pattern[str] = DOCUMENTATION,
+    about: Unwanted = USUALLY_UNWANTED,
     preferred: Collection[str] = KINDS,
-    rules: Rules = CURRENT,
 ) -> tuple[Path, Text]:
     """Return the folder of the data, and the files named train in it. Otherwise, return the only file with data.
 
@@ -75,24 +89,24 @@ def training_part(
         names, about: As in `_home`.
         expected: For the DataError if there is neither.
         preferred: The suffixes of data files.
-        rules: Those of the run.
     """
     if not data.exists():
         raise DataError(f"--data-dir {data} does not exist; {expected}")
-    home = _home(data, names, about, rules=rules)
+    home = _home(data, names, about)
     if home:
         return home
-    parts = (find(data, part, rules=rules) for part in splits.HELD_OUT)
+    any_data = about._replace(names=DOCUMENTATION)
+    parts = (find(data, part, any_data) for part in splits.HELD_OUT)
     held_out = {path for text in parts if text for path in text.paths}
     files = [path for path in _entries(data) or [data] if path.is_file() and path not in held_out]
     texts = each_file(files, preferred) or [Text((path,)) for path in files]
     texts = [text for text in texts if data.is_file() or text.reader or not DOCUMENTATION.match(text.paths[0].name)]
     results = []
     if len(texts) > 1:
-        results = [text.paths[0] for text in texts if _is_result(text.paths[0], rules)]
+        results = [text.paths[0] for text in texts if _is_result(text.paths[0], about)]
         texts = [text for text in texts if text.paths[0] not in results]
     if len(texts) != 1:
-        train = named(data, splits.SPELLINGS["train"], about, rules=rules)
+        train = named(data, splits.SPELLINGS["train"], about)
         if train:
             return data, train
         choice = "Of several files, name one train (as train.csv or train.txt), or pass it as --data-dir"
@@ -106,8 +120,7 @@ def heldout_part(
     folder: Path,
     split: str,
     train: Text | None,
-    about: re.Pattern[str] = DOCUMENTATION,
-    rules: Rules = CURRENT,
+    about: Unwanted = USUALLY_UNWANTED,
     can_score: CanScore | None = None,
 ) -> tuple[str, Text | None]:
     """Return the name and the files of the split to hold out. That is the test split if the other is a holdout.
@@ -116,15 +129,15 @@ def heldout_part(
         folder: That of the splits.
         split: "valid" or "test".
         train: The training text, if there is one.
-        about, rules: As in `find`.
+        about: As in `find`.
         can_score: Tells whether a test split has what a score needs. By default it has.
     """
-    usual = find(folder, split, about, rules)
-    if usual or rules.takes_anything:
+    usual = find(folder, split, about)
+    if usual:
         return split, usual
-    other = named(folder, splits.SPELLINGS[split], about, train, rules)
-    if other and not rules.holdout_precedes_test and other == named(folder, splits.LAST_CHOICE, about, train, rules):
-        test = find(folder, "test", about, rules)
+    other = named(folder, splits.SPELLINGS[split], about, train)
+    if other and other == named(folder, splits.LAST_CHOICE, about, train):
+        test = find(folder, "test", about)
         if test and (can_score is None or can_score(test, folder)):
             advice = "the test split comes first. Rename it valid, or pass it to evaluate as --data-dir"
             return "test", replace(test, remarks=(*test.remarks, not_read(listed(other.paths), advice)))
@@ -135,7 +148,7 @@ def scored_part(
     data: Path,
     names: Sequence[str],
     split: str | None,
-    about: re.Pattern[str] = DOCUMENTATION,
+    about: Unwanted = USUALLY_UNWANTED,
     can_score: CanScore | None = None,
 ) -> tuple[Path, str, Text]:
     """Return the folder, the name and the files of a split.
@@ -179,9 +192,7 @@ def _is_called(text: Text, folder: Path, name: str) -> bool:
     return name in re.findall("[a-z]+", os.path.relpath(text.paths[0], folder).lower())
 
 
-def _home(
-    data_dir: Path, names: Sequence[str], about: re.Pattern[str], split: str = "train", rules: Rules = CURRENT
-) -> tuple[Path, Text] | None:
+def _home(data_dir: Path, names: Sequence[str], about: Unwanted, split: str = "train") -> tuple[Path, Text] | None:
     """Return the folder that holds the files of a split, and these files.
 
     Each level below `data_dir` is searched in turn, folders called one of `names` first.
@@ -190,14 +201,14 @@ def _home(
     and DIR/CONFIGURATION after a download to DIR. Raises DataError if several folders hold a text.
 
     Args:
-        about, rules: As in `find`.
+        about: As in `find`.
     """
     level = [data_dir]
     for _ in range(LEVELS):
         for inner in (folder / name for name in names for folder in level):
-            if inner.is_dir() and (part := find(inner, split, about, rules)):
+            if inner.is_dir() and (part := find(inner, split, about)):
                 return inner, part
-        texts = [(folder, part) for folder in level if (part := find(folder, split, about, rules))]
+        texts = [(folder, part) for folder in level if (part := find(folder, split, about))]
         if len(texts) > 1:
             inside = abridged([folder.relative_to(data_dir) for folder, _ in texts])
             raise DataError(f"--data-dir {data_dir} holds several texts: give the folder of one of them ({inside})")
@@ -222,14 +233,13 @@ def contents(folder: Path) -> str:
     return abridged([entry.name for entry in _entries(folder)]) or "nothing"
 
 
-def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION, rules: Rules = CURRENT) -> Text | None:
+def find(folder: Path, part: str, about: Unwanted = USUALLY_UNWANTED) -> Text | None:
     """Return a part of the text in this folder, or in a folder data in it.
 
     Raises DataError if the files may be those of several texts, or of one text several times.
 
     Args:
-        about: Names of files to leave out.
-        rules: Those of the run.
+        about: The files to leave out.
     """
     files = {base: [path for path in _entries(base) if path.is_file()] for base in (folder, folder / "data")}
     places = list(product(files, NAMES[part]))
@@ -242,12 +252,12 @@ def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION, rules:
         below = _by_suffix(_below(base / name))
         for end, reader in KINDS.items():
             prefixed = beside[end] if end in ANY_NAME else ()
-            text = _checked(prefixed, reader, about, rules) or _checked(below[end], reader, about, rules)
+            text = _checked(prefixed, reader, about) or _checked(below[end], reader, about)
             if text:
                 return text
     for base, name in places:
         for end, paths in _by_suffix(files[base]).items():
-            text = _checked(_containing(base, paths, name, end), KINDS[end], about, rules)
+            text = _checked(_containing(base, paths, name, end), KINDS[end], about)
             if text:
                 return text
     return None
@@ -256,9 +266,8 @@ def find(folder: Path, part: str, about: re.Pattern[str] = DOCUMENTATION, rules:
 def named(
     folder: Path,
     names: Sequence[str],
-    about: re.Pattern[str] = DOCUMENTATION,
+    about: Unwanted = USUALLY_UNWANTED,
     like: Text | None = None,
-    rules: Rules = CURRENT,
 ) -> Text | None:
     """Like `find`, for the file, shards or folder with the first of these names, in any case.
 
@@ -271,7 +280,7 @@ def named(
         files = [file for place in places for file in (_below(place) if place.is_dir() else [place])]
         for end, paths in _by_suffix(files).items():
             is_alike = not like or (like.paths[0].name.lower().endswith(end) and like.paths[0] not in paths)
-            if is_alike and (text := _checked(paths, KINDS[end], about, rules)):
+            if is_alike and (text := _checked(paths, KINDS[end], about)):
                 return text
     return None
 
@@ -345,16 +354,14 @@ def _containing(folder: Path, files: Iterable[Path], name: str, end: str) -> lis
     return next(iter(texts.values()), [])
 
 
-def _checked(
-    paths: Iterable[Path], reader: Reader | None, about: re.Pattern[str], rules: Rules = CURRENT
-) -> Text | None:
+def _checked(paths: Iterable[Path], reader: Reader | None, about: Unwanted) -> Text | None:
     """Return the part without the files that are not its text. Raises DataError for files of two uploads."""
     left_out: dict[str, list[Path]] = defaultdict(list)
     kept = []
     for path in sorted(paths, key=lambda path: path.parts):  # comparing paths themselves takes ten times as long
-        if not reader and (about.match(path.name) or is_url_list(path)):
+        if not reader and (about.names.match(path.name) or is_url_list(path)):
             left_out["which are not part of the text"].append(path)
-        elif reader and not rules.takes_anything and _is_result(path, rules):
+        elif reader and _is_result(path, about):
             left_out["which predict wrote"].append(path)
         elif _is_copy(path):
             left_out["copies of others"].append(path)
@@ -363,10 +370,6 @@ def _checked(
     if not kept:
         return None
     remarks = [_left_out(some, why) for why, some in left_out.items()]
-    results = [path for path in kept if reader and rules.takes_anything and _is_result(path, rules)]
-    if results:
-        advice = "if the run did not begin with them, move them away"
-        remarks.append(f"warning: the run's release also reads what predict wrote ({abridged(results)}): {advice}")
     return Text(tuple(map(_resolve_link, kept)), reader, (*remarks, *missing_shards(kept)))
 
 
@@ -374,9 +377,9 @@ def _left_out(paths: Sequence[Path], why: str) -> str:
     return f"warning: {paths[0].parent}: left out {abridged([path.name for path in paths])}, {why}; {LEFT_OUT[why]}"
 
 
-def _is_result(path: Path, rules: Rules) -> bool:
+def _is_result(path: Path, about: Unwanted) -> bool:
     """Return whether `predict` wrote this file. Under the plain name of a split, it is meant as data."""
-    return END.sub("", path.name).lower() not in splits.SPLITS and holds_predictions(path, rules)
+    return END.sub("", path.name).lower() not in splits.SPLITS and holds_predictions(path, about.are_results)
 
 
 def _is_copy(path: Path) -> bool:

@@ -107,7 +107,7 @@ class Text:
 
 
 class StrippedText(Text):
-    """A text whose lines lose their leading spaces too, for the runs that began so."""
+    """A text whose lines lose their leading spaces too."""
 
     def parts(self) -> Iterator[Part]:
         for part in super().parts():
@@ -146,11 +146,11 @@ class WholeText(Text):
         return "whole", super().state()
 
 
-def as_tokenized(text: Text, data_version: int, legacy: Sequence[str]) -> Text:
-    """Return running text in the form in which a recipe with these keys tokenizes it: as a whole, or line by line."""
-    if data_version > 1:
+def as_tokenized(text: Text, tokenize: str) -> Text:
+    """Return running text in the form that `data_options.tokenize` asks for: as a whole, or line by line."""
+    if tokenize == "whole":
         return WholeText(text.paths, text.reader, text.remarks, text.columns)
-    if "stripped_lines" in legacy:
+    if tokenize == "stripped_lines":
         return StrippedText(text.paths, text.reader, text.remarks, text.columns)
     return text
 

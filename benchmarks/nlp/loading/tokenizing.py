@@ -354,7 +354,7 @@ class SavedTokenizer:
 
 # The choice of a tokenizer, before it is loaded or trained. `description` is for results, and the repr of `state()`
 # is hashed for the cache. `encoder()` raises DataError if a file is missing or damaged. `by_lines` selects the
-# tokenizer and the cache of a run with data_version 1, which tokenizes each line separately.
+# tokenizer and the cache of a run that tokenizes each line separately.
 TokenizerSource = TrainedTokenizer | ExistingTokenizer | SavedTokenizer
 
 

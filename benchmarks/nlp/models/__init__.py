@@ -132,8 +132,8 @@ def _config(name: str, vocabulary: int, positions: int, options: dict[str, Any],
     return hugging_face.named_config(place, vocabulary, positions, others, _common(options).pretrained, may_fetch)
 
 
-def from_legacy_config(config: Any, options: dict[str, Any]) -> Maker:
-    """Like `find`, for a `hugging_face.legacy_config`. The run's optimizer holds any parts for images too."""
+def from_config(config: Any, options: dict[str, Any]) -> Maker:
+    """Like `find`, for a configuration that a run has stored. Its optimizer holds any parts for images too."""
     return partial(_make, lambda: hugging_face.make(config).requires_grad_(True), _common(options))
 
 

@@ -20,7 +20,6 @@ from benchmarks.common.pretrained import (
     only_errors,
     read,
     read_model,
-    saved_config,
 )
 from benchmarks.nlp.models import experts
 from horovod_dpsgd.errors import DataError, RecipeError
@@ -58,7 +57,7 @@ def named_config(
     if pretrained:
         _configure_pretrained(config.get_text_config(), name, vocabulary, options)
     else:
-        config = _fitted(_language_part(config), vocabulary, options)
+        config = _fitted(language_part(config), vocabulary, options)
     _check_positions(config, PREFIX + name, positions)
     return config
 
@@ -91,7 +90,7 @@ def _configure_pretrained(config: PretrainedConfig, name: str, vocabulary: int, 
 
 def model_type(name: str, may_fetch: bool) -> str:
     """Return the type that a model on the hub or in a folder has with new weights."""
-    return _language_part(read("AutoConfig", name, may_fetch)).model_type
+    return language_part(read("AutoConfig", name, may_fetch)).model_type
 
 
 def end_tokens(name: str) -> list[int]:
@@ -119,23 +118,7 @@ def saved_tokenizer(folder: Path) -> Any:
         raise DataError(f"the tokenizer in {folder} cannot be read ({error})") from error
 
 
-def legacy_config(name: str, folder: Path, vocabulary: int) -> PretrainedConfig | None:
-    """Return the configuration of a run from scratch if new runs would get another. `folder` is the run's export.
-
-    Up to version 0.5.0, a model that also reads images kept the size of its vocabulary, and some types (Gemma 3, but
-    not Qwen3.5) kept their parts for images.
-    """
-    if not (folder / "config.json").exists():
-        return None
-    saved = saved_config(folder)
-    base = read("AutoConfig", name, may_fetch=False)
-    if _language_part(saved) is not saved:
-        return saved
-    text = _language_part(base)  # not `saved`: its padding token is the tokenizer's, and would freeze that embedding
-    return text if text is not base and saved.vocab_size != vocabulary else None
-
-
-def _language_part(config: PretrainedConfig) -> PretrainedConfig:
+def language_part(config: PretrainedConfig) -> PretrainedConfig:
     """Return the configuration of the language model in a model that also reads images, or else `config` itself."""
     text = config.get_text_config()
     return text if type(text) in library().MODEL_FOR_CAUSAL_LM_MAPPING else config

@@ -4,7 +4,7 @@ import argparse
 import os
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import torch
 
@@ -16,13 +16,13 @@ from horovod_dpsgd.topology import AUTO, Hierarchical, Matching
 from horovod_dpsgd.training.config import recipe_file, topology_choice
 from horovod_dpsgd.training.config.arguments import parser
 from horovod_dpsgd.training.config.recipe import Recipe, check_resumable
+from horovod_dpsgd.training.migrate import recipes as migrate
 from horovod_dpsgd.training.storage import earlier_runs
 from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
 # All other options set the key of their name
 NOT_KEYS = ("recipe", "output", "resume", "resume_average", "resume_step", "set")
-NEW_CHAT_VERSION: Final = 3  # of a new run that names none
 
 
 def recipe_of(argv: Sequence[str], recipe_folder: Path) -> Recipe:
@@ -59,33 +59,30 @@ def read_recipe(
     return recipe
 
 
-def kept_by_job(folder: Path) -> dict[str, Any]:
-    """Return the keys that an elastic job takes from its run, which it continues even without --resume."""
+def continuing(recipe: Recipe, folder: Path) -> Recipe:
+    """Return the recipe with what the run in `folder` keeps, which an elastic job continues even without --resume."""
     if not os.path.exists(folder / CONFIG):
-        return {}
+        return recipe
     stored, _ = recipe_file.read(folder / CONFIG)
-    kept = {key: stored[key] for key in recipe_file.CHANGED_DEFAULTS if key in stored}
-    return kept | {"chat_version": stored.get("chat_version", NEW_CHAT_VERSION)}
+    own = dict(recipe)
+    keys = migrate.with_kept_options(own, stored) | {key: stored[key] for key in migrate.KEPT_KEYS if key in stored}
+    return recipe.model_copy(update={key: value for key, value in keys.items() if value != own[key]})
 
 
 def _of_new_run(args: argparse.Namespace, recipe_folder: Path, default: str, elsewhere: bool) -> Recipe:
     overrides = _overrides(args, None, speaks=not elsewhere)
-    refuses_legacy = overrides.get("legacy") == []
-    if is_elastic() and args.output:
-        overrides = kept_by_job(args.output) | overrides
     if overrides.get("init_from") and not args.recipe:
         earlier = saved_model.run_around(Path(os.path.expanduser(str(overrides["init_from"]))))
         if not os.path.exists(earlier / CONFIG):
             raise RecipeError(f"--init-from: {earlier} has no {CONFIG}: give the folder of a run, or add --recipe")
-        not_inherited = {"device": "auto", "checkpoint_minutes": "auto", "legacy": [], "chat_version": NEW_CHAT_VERSION}
         default = str(earlier / CONFIG)
-        overrides = not_inherited | overrides
+        overrides = {"device": "auto", "checkpoint_minutes": "auto", **migrate.NOT_INHERITED} | overrides
     recipe = recipe_file.load(args.recipe or default, recipe_folder, overrides, elsewhere, is_new_run=True)
-    if "chat_version" not in recipe.model_fields_set:
-        recipe.chat_version = NEW_CHAT_VERSION
-    if recipe.init_from and not refuses_legacy:
-        inherited = earlier_runs.inherited_legacy(recipe.init_from, recipe)
-        recipe.legacy = recipe.legacy + [name for name in inherited if name not in recipe.legacy]
+    if recipe.init_from and "seed_task" not in recipe.model_fields_set:
+        recipe.seed_task = not earlier_runs.has_left_unseeded(recipe.init_from, recipe.task)
+    if is_elastic() and args.output:
+        named = {key: getattr(recipe, key) for key in migrate.KEPT_KEYS if key in overrides}
+        recipe = continuing(recipe, args.output).model_copy(update=named)
     return recipe
 
 
@@ -135,7 +132,7 @@ def _overrides(args: argparse.Namespace, stored: Recipe | None, speaks: bool = T
     options = {name: value for name, value in vars(args).items() if value is not None and name not in NOT_KEYS}
     overrides = settings | options
     for key in sorted(settings.keys() & options):
-        outcome = "the last one wins (up to version 0.5, --set did)"
+        outcome = "the last one wins"
         if stored and _was_started_with(stored, key, settings[key]):
             overrides[key] = settings[key]
             outcome = f"the run resumes with its stored value, {settings[key]}"
@@ -147,7 +144,7 @@ def _overrides(args: argparse.Namespace, stored: Recipe | None, speaks: bool = T
 
 def _was_started_with(stored: Recipe, key: str, value: Any) -> bool:
     """Return whether the run has this value, and the option cannot be meant to change it, as --max-steps can."""
-    if key in stored.free_keys and "set_wins" not in stored.legacy:
+    if key in stored.free_keys:
         return False
     if key == "lr_scale":
         return stored.base_lr is not None and f"{stored.lr / stored.base_lr:g}" == str(value).removesuffix("x")

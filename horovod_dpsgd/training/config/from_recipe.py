@@ -112,5 +112,5 @@ def gathered_dtype(recipe: Recipe, node_of: Sequence[int]) -> torch.dtype | None
 
     A user's network keeps float32, since it may turn autocast off for some layers.
     """
-    is_rounded = recipe.amp and not recipe.has_model_file and "float32_gathers" not in recipe.legacy
+    is_rounded = recipe.amp and not recipe.has_model_file
     return torch.bfloat16 if is_rounded and len(members(recipe, node_of)[0]) > 1 else None

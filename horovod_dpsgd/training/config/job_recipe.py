@@ -1,7 +1,6 @@
 """Agree on one recipe among the learners of an elastic job, each of which has its own command line."""
 
 import logging
-import zlib
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -11,25 +10,17 @@ from horovod_dpsgd.job.elastic.learners import Leader
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.training.config import recipe_yaml
 from horovod_dpsgd.training.config.recipe import FREE, TEXT_KEYS, Recipe, shaping
-from horovod_dpsgd.training.config.recipe_file import CHANGED_DEFAULTS
+from horovod_dpsgd.training.migrate import job_folder
+from horovod_dpsgd.training.migrate.recipes import KEPT_KEYS, KEPT_OPTIONS, with_kept_options, without_kept_options
 
 log = logging.getLogger(__name__)
 
 # These keys may change when a run is resumed. But they decide when learners meet, so a job must agree on them
 MEETING_KEYS = ("epochs", "min_steps", "max_steps", "eval_every", "checkpoint_every", "checkpoint_at_end")
-ADOPTED = (*MEETING_KEYS, "chat_version", *CHANGED_DEFAULTS)  # a host without the run's recipe cannot know the others
+ADOPTED = (*MEETING_KEYS, *KEPT_KEYS)  # a host without the run's recipe cannot know the others
 # Between the hosts' command lines. For any other key, joining fails
-MAY_DIFFER = (FREE | {*ADOPTED, "device", "amp", "compile", "init_from"}) - {"legacy"}
-SETTLED_LATER = {
-    "batch_size",
-    "min_rank_batch",
-    "freeze_batch_norm",
-    "legacy",
-}  # so a learner that trains has other values
-BEGUN_WITHOUT_RUN = (
-    "the job has begun without this host's run, whose masks and split may not fit it. To continue that run, start "
-    "this host first, or pass --set chat_version=%d on all hosts"
-)
+MAY_DIFFER = (FREE | {*ADOPTED, "device", "amp", "compile", "init_from"}) - {"seed_task"}
+SETTLED_LATER = {"batch_size", "min_rank_batch", "freeze_batch_norm", "seed_task"}  # a learner that trains has others
 
 
 def share(leader: Leader, recipe: Recipe | None) -> str:
@@ -39,35 +30,41 @@ def share(leader: Leader, recipe: Recipe | None) -> str:
 
 
 def adopt(leader: Leader, recipe: Recipe) -> Recipe:
-    """Return the recipe with the `ADOPTED` keys of the learners that came earlier, and share it. Collective."""
+    """Return the recipe with the `ADOPTED` keys of the learners that came earlier, and share it. Collective.
+
+    It also gets their `KEPT_OPTIONS`, unless it sets these itself.
+    """
     own = _keys(recipe.text())
     job = next(_alike(own, leader.call(_wait_for_offers)), own)
-    job = job | _oldest([job, own])  # others must still see what an old run needs
-    if "chat" in recipe.task:
-        job |= _oldest_of_job(leader, recipe, job)
-    changes = {key: job[key] for key in ADOPTED if job[key] != own[key]}
+    agreed = with_kept_options(own, job) | {key: job[key] for key in ADOPTED}
+    agreed["seed_task"] &= own["seed_task"]  # this host's run may need it so. Joining then fails, and names the key
+    if "chat" in recipe.task:  # the host whose run has other masks may come last
+        share(leader, recipe.model_copy(update=_changes(own, agreed)))
+        for other in _alike(own, leader.call(lambda membership: membership.configs_of_job())):
+            agreed = with_kept_options(agreed, other)
+            agreed["seed_task"] &= other["seed_task"]
+
+    changes = _changes(own, agreed)
     if changes and leader.ranks.is_leader:
         described = ", ".join(f"{key} {value} instead of {own[key]}" for key, value in changes.items())
         log.warning("learner %d uses the job's %s. To change a job, stop it and resume it", leader.place, described)
-        if job["chat_version"] > own["chat_version"]:
-            log.warning(BEGUN_WITHOUT_RUN, own["chat_version"])
     recipe = recipe.model_copy(update=changes)
     share(leader, recipe)
     return recipe
 
 
-def default_folder(job: str, recipe: Recipe) -> Path:
+def default_folder(job: str, recipe: Recipe, adopted: Recipe | None = None) -> Path:
     """Return the run folder of a job without --output. All learners choose the same one, at any time.
 
-    The name is that of format 20, so that a job finds its run after an upgrade. Later keys must be left out of it,
-    and the others have that format's defaults.
+    Args:
+        recipe: That of this learner's command line.
+        adopted: What `adopt` has made of it.
     """
-    later_keys = {"chat_version", "damp_gradients", "scale_clipping", "allow_divergence", "min_steps"}
-    keys: dict[str, Any] = recipe.model_dump(mode="json", exclude=later_keys) | {"format": 20, "auto_choice": {}}
-    keys["legacy"] = [name for name in recipe.legacy if name not in ("leaky_splits", "mirrored_images")]
-    keys["rescale_updates"] &= "rescale_updates" in recipe.model_fields_set
-    keys["auto_topology"] &= not recipe.has_default_topology
-    checksum = zlib.crc32((job + recipe_yaml.dump(keys)).encode())
+    if adopted:
+        changes = _changes(dict(recipe), dict(adopted))
+        recipe = recipe.model_copy(update={key: changes[key] for key in ADOPTED if key in changes})
+    named = recipe.model_fields_set - ({"topology"} if recipe.has_default_topology else set())
+    checksum = job_folder.checksum(job, recipe.model_dump(mode="json"), named)
     return Path("runs", f"{recipe.task}-{recipe.algo}-{checksum:x}")
 
 
@@ -78,25 +75,17 @@ def are_of_one_job(offered: str, own: str) -> bool:
     return bool(offered) and shaping(_keys(offered), free) == shaping(_keys(own), free)
 
 
-def _oldest(recipes: list[dict[str, Any]]) -> dict[str, Any]:
-    """Return the keys by which a run of an earlier release, if any of these recipes is of one, reads its data."""
-    return {
-        "chat_version": min(keys["chat_version"] for keys in recipes),
-        "legacy": max((keys["legacy"] for keys in recipes), key=len),
-    }
-
-
-def _oldest_of_job(leader: Leader, recipe: Recipe, job: dict[str, Any]) -> dict[str, Any]:
-    """Ask all hosts that the job begins with, since the one that has a run of an earlier release may come last."""
-    share(leader, recipe.model_copy(update={key: job[key] for key in ADOPTED}))
-    offers = leader.call(lambda membership: membership.configs_of_job())
-    return _oldest(list(_alike(_keys(recipe.text()), offers)) or [job])
+def _changes(own: dict[str, Any], agreed: dict[str, Any]) -> dict[str, Any]:
+    return {key: agreed[key] for key in (*ADOPTED, *KEPT_OPTIONS) if agreed[key] != own[key]}
 
 
 def _alike(own: dict[str, Any], offers: list[str]) -> Iterator[dict[str, Any]]:
     """Yield the keys of those offered recipes with which this learner can form a job."""
-    free = MAY_DIFFER | SETTLED_LATER
-    return (keys for keys in map(_keys, offers) if shaping(keys, free) == shaping(own, free))
+
+    def decisive(keys: dict[str, Any]) -> dict[str, Any]:
+        return shaping(without_kept_options(keys), MAY_DIFFER | SETTLED_LATER)
+
+    return (keys for keys in map(_keys, offers) if decisive(keys) == decisive(own))
 
 
 def _wait_for_offers(membership: Membership) -> list[str]:

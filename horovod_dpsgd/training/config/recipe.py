@@ -21,7 +21,7 @@ from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.mixing import Mixing, refusal
 from horovod_dpsgd.topology import AUTO, TOPOLOGIES, Matching
 from horovod_dpsgd.training.config import recipe_yaml
-from horovod_dpsgd.training.storage import upgrade
+from horovod_dpsgd.training.migrate import recipes as migrate
 from horovod_dpsgd.training.storage.data_record import DataRecord, TrainedSamples
 
 LENGTHS = {"epochs", "min_steps", "max_steps"}
@@ -42,23 +42,6 @@ ELSEWHERE = "elsewhere"  # the validation context of a recipe for another machin
 
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Epoch = Annotated[float, Field(ge=0, le=1e6)]
-Legacy = Literal[
-    "stripped_lines",  # with data_version 1, the lines of a text lose their leading spaces
-    "set_wins",  # over a later option for the same key
-    "class_folders_only",  # tables beside the class folders of images are ignored
-    "unrecorded_splits",  # splits are found, and held out, by the rules of format 12
-    "full_decoding",  # images are decoded at their full size
-    "unbounded_evaluations",  # evaluations during the run read the whole held-out set
-    "format_13_layouts",  # data are found by the rules of format 13, unless those of format 12 apply
-    "ungrouped_batches",  # texts are not grouped by length, which would draw other masks for dropout
-    "frozen_embeddings",  # LoRA trains no embeddings of untrained tokens
-    "unbalanced_experts",  # a mixture of experts gets no balancing loss
-    "unseeded_task",  # the task is made with its script's random state, and a network keeps its default num_classes
-    "untrained_language_token",  # Whisper's language token gets no loss
-    "float32_gathers",  # a sharded model is gathered in float32, even with amp
-    "leaky_splits",  # a column of groups counts only if it is named, and copies of held-out samples are trained on
-    "mirrored_images",  # the user's own images are mirrored unless data_options.flips is false
-]
 
 
 class Recipe(BaseModel):
@@ -79,15 +62,12 @@ class Recipe(BaseModel):
     _trained_before: TrainedSamples | None = PrivateAttr(None)
 
     format: int = Field(FORMAT, ge=FORMAT, le=FORMAT)  # in which runs are stored
-    legacy: list[Legacy] = []  # what a run of an older format keeps doing; `upgrade` sets it
 
     # What is trained
     task: str
     model: str
     model_options: dict[str, Any] = {}
     data_options: dict[str, Any] = {}
-    data_version: Literal[1, 2] = 2  # how tasks prepare their data; a run keeps the version that it began with
-    chat_version: Literal[1, 2, 3] = 2  # the same, for the masks of conversations, and which are held out
     data_dir: Path | None = None
     synthetic: bool = False  # random data of the task's shapes, to measure speed
     init_from: Path | None = None  # an earlier run, whose mean weights this one starts from
@@ -99,7 +79,7 @@ class Recipe(BaseModel):
     auto_topology: bool = False  # the run chooses its topology when it starts: see `topology_choice`
     auto_keys: list[str] = []  # the other keys that the user has left to it
     auto_choice: dict[str, Any] = {}  # a copy of the values that it has chosen, by which edits are recognized
-    auto_hosts: list[str] | None = []  # for which it has chosen, as HOST:RANKS; null if a run has not recorded them
+    auto_hosts: list[str] | None = []  # for which it has chosen, as HOST:RANKS; null: for any
     power_sgd_rank: int = Field(0, ge=0)  # SSGD under torchrun: PyTorch's PowerSGD sends gradients of this rank
     noise_std: float = Field(0.0, ge=0)  # SSGD*: standard deviation of the weight noise
     mix_moments: bool = False  # DPSGD: average momentum, or Adam's moments, like the weights
@@ -151,6 +131,7 @@ class Recipe(BaseModel):
 
     # Execution
     seed: int = Field(0, ge=0, lt=2**63)
+    seed_task: bool = True  # false: the task is made with the random state that its script has left
     device: Literal["cpu", "cuda"] = "cpu"  # if it is not set, or "auto", the training commands choose: see `device`
     amp: bool = False  # bfloat16 autocast
     fast_kernels: bool | None = True  # TF32 and cudnn.benchmark on GPUs; null leaves PyTorch's settings
@@ -178,11 +159,8 @@ class Recipe(BaseModel):
 
     @model_validator(mode="before")
     @classmethod
-    def _upgrade(cls, keys: Any) -> Any:
-        """Accept an older run's `config.yaml` from a script that has read the file itself."""
-        if isinstance(keys, dict) and type(keys.get("format")) is int and 1 <= keys["format"] < FORMAT:
-            return upgrade.numbered_recipe(keys, "the recipe")
-        return keys
+    def _migrate(cls, keys: Any) -> Any:
+        return migrate.from_script(keys) if isinstance(keys, dict) else keys
 
     @model_validator(mode="before")
     @classmethod

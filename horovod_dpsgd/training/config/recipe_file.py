@@ -12,16 +12,15 @@ from horovod_dpsgd.errors import DataError, RecipeError
 from horovod_dpsgd.topology import AUTO
 from horovod_dpsgd.training.config import recipe_yaml, topology_choice
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, LENGTHS, TEXT_KEYS, Recipe, is_model_file, model_identity
-from horovod_dpsgd.training.storage import upgrade
+from horovod_dpsgd.training.migrate import recipes as migrate
 
 RATES = {"lr", "lr_scale"}
 WARMUPS = {"warmup", "warmup_epochs"}
 LORA = ("lora_alpha", "lora_dropout", "use_rslora", "use_dora", "init_lora_weights")  # these name no layers
 # The model_options that apply to any model of a task
 TUNING = ("pretrained", "lora_rank", "activation_checkpointing", "base_dtype")
-CHANGED_DEFAULTS = ("rescale_updates", "scale_clipping", "legacy")  # a run of an earlier release has other values
 # A run settles these when it starts. A resume keeps them, unless its recipe or command line names them
-SETTLED = ("data_version", "chat_version", "device", "fast_kernels", "compression", *CHANGED_DEFAULTS)
+SETTLED = ("device", "fast_kernels", "compression", *migrate.KEPT_KEYS)
 
 
 def load(
@@ -62,7 +61,7 @@ def load(
     if not text and not path.exists():
         known = ", ".join(sorted(p.stem for p in folder.glob("*.yaml")))
         raise RecipeError(f"recipe {name_or_file!r} cannot be read (No such file or directory); known here: {known}")
-    keys, lines = read(path, text)
+    keys, lines = _parse(path, text)
     is_of_a_run = path.name == "config.yaml" or "format" in keys  # a copy under another name has that key too
     names_compression = "compression" in overrides or topology_choice.names_compression(keys)
     is_none_in_file = not is_of_a_run and keys.get("compression") == "none"
@@ -90,6 +89,7 @@ def load(
         keys.pop("enough_steps", None)
     for key, value in overrides.items():
         keys[key] = _merged(keys.get(key), value)
+    keys = migrate.without_old_keys(keys)
     has_default_topology = "topology" not in keys
     keys.setdefault("topology", AUTO)
     if keys.get("device") == "auto":
@@ -115,13 +115,18 @@ def load(
     return recipe
 
 
-def read(path: Path, text: str = "") -> tuple[dict[str, Any], dict[str, int]]:
+def read(path: Path) -> tuple[dict[str, Any], dict[str, int]]:
     """Return the keys of a recipe file in today's format, and the line of each. Raises RecipeError."""
+    keys, lines = _parse(path, "")
+    return migrate.without_old_keys(keys), lines
+
+
+def _parse(path: Path, text: str) -> tuple[dict[str, Any], dict[str, int]]:
     keys, lines = recipe_yaml.parse(text or recipe_yaml.read(path), str(path), TEXT_KEYS)
     if not isinstance(keys, dict):
         raise RecipeError(f"{path} must hold keys and values")
     try:
-        return upgrade.recipe(keys, path), lines
+        return migrate.from_file(keys, path), lines
     except DataError as error:
         raise RecipeError(str(error)) from error
 
@@ -136,9 +141,7 @@ def _keep_settled(keys: dict[str, Any], stored: Recipe) -> None:
     if "accumulate" not in keys and not was_given:
         keys["accumulate"] = stored.accumulate
         keys.setdefault("auto_accumulate", stored.auto_accumulate)
-    legacy = keys.get("legacy")
-    if isinstance(legacy, list) and all(name in stored.legacy for name in legacy):
-        del keys["legacy"]  # the run's command cannot name what an upgrade or `init_from` has added
+    keys.update(migrate.with_kept_options(keys, dict(stored)))
     for key in SETTLED:
         keys.setdefault(key, getattr(stored, key))
 
@@ -154,7 +157,7 @@ def _drop_new_keys(keys: dict[str, Any], stored: Recipe) -> None:
         keys.update({key: getattr(stored, key) for key in LENGTHS})
     for key in Recipe.model_fields.keys() - stored.model_fields_set:
         keys.pop(key, None)
-    keys.update({key: getattr(stored, key) for key in upgrade.GAINED_KEYS & keys.keys()})
+    keys.update({key: getattr(stored, key) for key in migrate.GAINED_KEYS & keys.keys()})
     for group in keys.keys() & {"model_options", "data_options"}:
         keys[group] = {key: value for key, value in keys[group].items() if key in getattr(stored, group)}
 

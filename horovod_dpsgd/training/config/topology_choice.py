@@ -5,7 +5,7 @@ keys that were left to the run. `auto_choice` is a copy of the chosen values, so
 user's edit. `auto_hosts` holds the state:
 
     open     []                  The choice is not complete. Its values may be missing or provisional.
-    chosen   ["HOST:RANKS", ..]  It holds for these hosts. In the oldest runs it is null, and holds for any.
+    chosen   ["HOST:RANKS", ..]  It holds for these hosts. If it is null, it holds for any.
 
 These are all transitions, in the order in which a job passes them. Without `auto_topology` there are none.
 
@@ -48,7 +48,6 @@ from horovod_dpsgd.mixing import Compression
 from horovod_dpsgd.system.processes import is_elastic
 from horovod_dpsgd.topology import AUTO, Doubling, Hierarchical, Matching
 from horovod_dpsgd.training.config.recipe import ELSEWHERE, Recipe
-from horovod_dpsgd.training.storage.upgrade import UNMEASURED
 
 UNSET: dict[str, Any] = {"compression": "none", "ranks_per_learner": None}  # "auto" may replace these values
 RECORD = ("auto_topology", "auto_keys", "auto_choice", "auto_hosts")
@@ -102,7 +101,7 @@ def take_compression(recipe: Recipe, compression: Compression, node_of: Sequence
 
 
 def conclude(recipe: Recipe, hosts: Placement) -> None:
-    """Note that the choice is complete, and holds for these hosts. That of an older run holds for any."""
+    """Note that the choice is complete, and holds for these hosts. One that holds for any stays so."""
     if recipe.auto_topology and recipe.auto_hosts is not None:
         recipe.auto_hosts = _describe(hosts)
 
@@ -217,11 +216,10 @@ def reopen_on_other_hosts(recipe: Recipe, hosts: Placement, keeps_learners: bool
         return
     if recipe.auto_hosts == _describe(hosts) or (recipe.auto_hosts is None and keeps_learners):
         return
-    has_measured = "compression" in recipe.auto_keys and UNMEASURED not in recipe.auto_choice
+    has_measured = "compression" in recipe.auto_keys
     if not has_measured and _sizes(recipe.auto_hosts or []) == _sizes(_describe(hosts)):
         return
     recipe.auto_hosts = []
-    recipe.auto_choice = {key: value for key, value in recipe.auto_choice.items() if key != UNMEASURED}
     if _chosen_ranks(recipe) and not keeps_learners and hosts.nodes > 1:
         _store(recipe, ranks_per_learner=math.gcd(*Counter(hosts.node_of).values()))
 

@@ -25,10 +25,11 @@ from horovod_dpsgd.training.coordinators.attendance import Attendance
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval
 from horovod_dpsgd.training.evaluation import Advance, Heldout, evaluate_among_living
 from horovod_dpsgd.training.measured import mean, median
+from horovod_dpsgd.training.migrate import files as migrate
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.same_heldout import Sketches
 from horovod_dpsgd.training.startup import consistency, same_base, same_data
-from horovod_dpsgd.training.storage import frozen_base, run_folder, upgrade
+from horovod_dpsgd.training.storage import frozen_base, run_folder
 from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import RunLog, SilentRunLog, rename_result
 from horovod_dpsgd.training.task import Batch, Part
@@ -278,7 +279,8 @@ class ElasticCoordinator(Coordinator):
     def load_state_dict(self, saved: dict[str, Any]) -> None:
         """Raises UserError if the checkpoint or the running job has another recipe, base model or data."""
         left_out = self.optimizer.participant.state_sync.saved_weights.expected
-        saved = upgrade.elastic_state(saved, {name: left_out[name] for name in self._base if name in left_out})
+        base = {name: left_out[name] for name in self._base if name in left_out}
+        saved = migrate.elastic_state(saved, base, self._shaping_keys)
         for key, value in self._shaping_keys.items():
             if saved["recipe"].get(key, value) != value:
                 raise RecipeError(f"the run has {key} {saved['recipe'][key]!r}, but this host has {value!r}")

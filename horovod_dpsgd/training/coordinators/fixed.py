@@ -26,9 +26,10 @@ from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.from_recipe import make_algorithm, members
 from horovod_dpsgd.training.coordinators.base import Coordinator, Due, Interrupted, Interval, StepBatches
 from horovod_dpsgd.training.evaluation import Heldout, own_are_averaged
+from horovod_dpsgd.training.migrate import files as migrate
 from horovod_dpsgd.training.result import counted, measurements_of, staleness
 from horovod_dpsgd.training.run_state import RunState
-from horovod_dpsgd.training.storage import frozen_base, upgrade
+from horovod_dpsgd.training.storage import frozen_base, run_folder
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, learner_tensors
 from horovod_dpsgd.training.storage.checkpoints.failures import Failures
 from horovod_dpsgd.training.storage.checkpoints.manifest import Lineage, Manifest
@@ -70,6 +71,8 @@ class FixedCoordinator(Coordinator):
 
     def _open_log(self) -> None:
         state = self.state
+        # Before the log stores the recipe: a migrated run has nothing else to find its samples by
+        run_folder.write_data_record(state.folder, self.task)
         if self.is_first:
             state.open_log()
         else:
@@ -290,7 +293,7 @@ class FixedCoordinator(Coordinator):
             saved["algorithm"]["step"] = manifest.step  # asynchronous learners have saved different steps
             seed_everything(seed_for("learner", self.recipe.seed, learners.rank, manifest.step))
             self.resume_remark = f", from the mean model of {counted(len(manifest.ranks_in_job()), 'rank')}"
-        state.load_state_dict(upgrade.run_state(saved))
+        state.load_state_dict(migrate.run_state(saved))
         if self.must_fit_to_link:  # loading would send a message, whose size suited the last link
             cast(DPSGD, self.algorithm).exchange.postpone()
         self._load_algorithm(saved["algorithm"], manifest)

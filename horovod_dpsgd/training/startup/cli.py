@@ -28,7 +28,7 @@ from horovod_dpsgd.terminal.progress import EscapingFormatter, bar, show
 from horovod_dpsgd.training import messages
 from horovod_dpsgd.training.config import job_recipe
 from horovod_dpsgd.training.config.arguments import parser
-from horovod_dpsgd.training.config.command_recipe import kept_by_job, read_recipe
+from horovod_dpsgd.training.config.command_recipe import continuing, read_recipe
 from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.coordinators.elastic import check_recipe
 from horovod_dpsgd.training.loop import Trainer
@@ -134,7 +134,7 @@ def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) ->
     """Join an elastic job, and return its learners and the recipe that they agree on.
 
     Args:
-        args: The command line.
+        args: The command line. If it has no --output, it gets the job's default folder.
         checked_recipe: Reads this host's recipe, or the job's if it is given that as text.
     """
     # A host that resumes without a copy of the run folder can only get the recipe from the others.
@@ -148,10 +148,14 @@ def _join_elastic_job(args: Namespace, checked_recipe: Callable[..., Recipe]) ->
         of_job = job_recipe.share(leader, None)
         with _reporting_errors():
             recipe = checked_recipe(of_job)
-    if args.output is None:
-        with _reporting_errors():
-            recipe = recipe.model_copy(update=kept_by_job(job_recipe.default_folder(leader.options.job, recipe)))
-    return learners, job_recipe.adopt(leader, recipe)
+    if args.output:
+        return learners, job_recipe.adopt(leader, recipe)
+    job = leader.options.job
+    with _reporting_errors():
+        continued = continuing(recipe, job_recipe.default_folder(job, recipe))
+    adopted = job_recipe.adopt(leader, continued)
+    args.output = job_recipe.default_folder(job, recipe, adopted)
+    return learners, adopted
 
 
 @contextmanager

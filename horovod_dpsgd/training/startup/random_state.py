@@ -51,7 +51,7 @@ def _reset_of(value: Any) -> Callable[[], object] | None:
     if isinstance(value, np.random.Generator):
         return partial(setattr, value.bit_generator, "state", value.bit_generator.state)
     if isinstance(value, np.random.RandomState):
-        return partial(value.set_state, value.get_state(legacy=False))
+        return partial(value.set_state, value.get_state(False))  # as a dict, which suits any bit generator
     if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
         return partial(value.setstate, value.getstate())
     return None

@@ -12,8 +12,8 @@ TaskFactory = Callable[[Recipe, bool], Task]  # arguments: the recipe, and wheth
 
 
 def make_task(recipe: Recipe, make: TaskFactory, may_fetch: bool) -> Task:
-    """Return `make(recipe, may_fetch)`. The task of an older run may rely on a seed that its script has set."""
-    if "unseeded_task" not in recipe.legacy:
+    """Return `make(recipe, may_fetch)`."""
+    if recipe.seed_task:
         seed_everything(seed_for("task", recipe.seed))
     return make(recipe, may_fetch)
 

@@ -42,9 +42,9 @@ def prepare(
     leader = learners.leader if isinstance(learners, ElasticLearners) else None
     job = leader.options.job if leader else ""
     if not leader:
-        legacy = ranks.broadcast(recipe.legacy)
-        if recipe.init_from:  # some of it is inherited from that run, which other hosts need not have
-            recipe.legacy = legacy
+        seed_task = ranks.broadcast(recipe.seed_task)
+        if recipe.init_from:  # it may be inherited from that run, which other hosts need not have
+            recipe.seed_task = seed_task
         check_consistency(learners, recipe)
         topology_choice.fit_to_hosts(recipe, learners.node_of)
         members(recipe, learners.node_of)  # which raises before a folder is made
@@ -94,7 +94,7 @@ def prepare(
     if leader:
         job_recipe.share(leader, recipe)  # now that it is settled
     else:
-        disks.by_keepers(partial(run_folder.write_task, folder, task, trainer.model))
+        disks.by_keepers(partial(model_folder.prepare, folder, task, trainer.model))
         disks.by_keepers(partial(disk.check, trainer.state))
     return trainer
 
@@ -188,12 +188,7 @@ def _open_folder(recipe: Recipe, size: int, output: Path | None, resume: bool, j
     fitted = recipe.model_copy()
     fitted.fit_batch(size)
     fitted.check_learners(size, resumed=resume and os.path.exists(f"{output}/{CONFIG}"))
-    if output:
-        folder = output
-    elif job:
-        folder = job_recipe.default_folder(job, recipe)
-    else:
-        folder = Path("runs", f"{recipe.task}-{recipe.algo}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}")
+    folder = output or Path("runs", f"{recipe.task}-{recipe.algo}-{time.strftime('%Y%m%d-%H%M%S')}-{os.getpid()}")
     _claim(folder, resume, job)
     return folder
 

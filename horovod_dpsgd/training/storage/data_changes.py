@@ -45,16 +45,16 @@ class Samples(NamedTuple):
 
     @classmethod
     def of(cls, record: DataRecord) -> Samples:
-        """Return the training samples of a record, and then the held-out ones."""
+        """Return the training samples of a record, and then the held-out ones. Without classes, all have one."""
         parts = (record.train, record.heldout)
-        labels = np.concatenate([part.labels for part in parts])
         digests = np.concatenate([part.digests for part in parts])
+        labels = np.concatenate([part.labels for part in parts]) if record.classes else np.zeros(len(digests), np.int64)
         if all(len(part.names) == len(part.labels) for part in parts):
             names = np.concatenate([part.names for part in parts])
         else:
             names = np.full(len(labels), b"")
-        is_heldout = np.arange(len(labels)) >= len(record.train.labels)
-        return cls(record.classes, names, labels, digests, is_heldout)
+        is_heldout = np.arange(len(labels)) >= len(record.train.digests)
+        return cls(record.classes or ("",), names, labels, digests, is_heldout)
 
     def select(self, which: np.ndarray) -> Samples:
         return Samples(self.classes, self.names[which], self.labels[which], self.digests[which], self.is_heldout[which])

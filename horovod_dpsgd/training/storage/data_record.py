@@ -18,6 +18,7 @@ from zipfile import BadZipFile
 import numpy as np
 
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system.files import atomic_file
 from horovod_dpsgd.training.storage.user_files import RECORDS
 
@@ -86,12 +87,12 @@ class ChatReading(NamedTuple):
     """How a run has turned conversations into samples, on which their digests depend.
 
     Attributes:
-        version: Its `chat_version`.
+        kind: That of its digests, which only the migration tells apart.
         block_size: The option, or None for the default.
         recorded: The number of training samples in its record.
     """
 
-    version: int
+    kind: int
     block_size: int | None
     recorded: int
 
@@ -145,6 +146,7 @@ class DataRecord(NamedTuple):
         heldout: Those that it evaluates on.
         tables: The manifests that it has chosen, also for splits that it does not use, relative to the data folder.
         earlier: What the weights of `init_from` were trained on. None if the run has not looked that up.
+        format: That in which it was made.
     """
 
     classes: tuple[str, ...]
@@ -152,6 +154,7 @@ class DataRecord(NamedTuple):
     heldout: Part
     tables: tuple[str, ...] = ()
     earlier: TrainedSamples | None = None
+    format: int = FORMAT
 
     @property
     def has_own_split(self) -> bool:
@@ -170,7 +173,7 @@ class DataRecord(NamedTuple):
 
     def to_bytes(self) -> bytes:
         """Return the contents of the record's file."""
-        about: dict[str, object] = {"classes": self.classes, "tables": self.tables}
+        about: dict[str, object] = {"format": self.format, "classes": self.classes, "tables": self.tables}
         arrays: dict[str, Any] = {}
         for name, part in (("train", self.train), ("heldout", self.heldout)):
             about[name] = (part.split, part.source)
@@ -202,19 +205,24 @@ class DataRecord(NamedTuple):
                 unrecorded = tuple(about["unrecorded"])
                 earlier = TrainedSamples(stored["earlier_digests"], stored["earlier_names"], unrecorded, readings)
             classes = tuple(about["classes"])
-            return cls(classes, read_part("train"), read_part("heldout"), tuple(about["tables"]), earlier)
+            tables = tuple(about["tables"])
+            return cls(classes, read_part("train"), read_part("heldout"), tables, earlier, about.get("format", 1))
 
     def save(self, folder: Path) -> None:
         """Write the record to the folder that `Task.save_data_record` was given."""
         with atomic_file(folder / FILE, uuid.uuid4().hex) as file:
             file.write(self.to_bytes())
 
+    @staticmethod
+    def path_in(run: Path) -> Path:
+        return run / RECORDS / FILE
+
     @classmethod
     def load(cls, run: Path | None) -> DataRecord | None:
         """Return the record of a run, or None if it has none. Raises DataError if it is damaged."""
         if run is None:
             return None
-        path = run / RECORDS / FILE
+        path = cls.path_in(run)
         if not path.exists():
             return None
         try:

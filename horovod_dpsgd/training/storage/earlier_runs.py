@@ -1,79 +1,23 @@
 """Find what a run's weights were trained on, also by the runs that it has started from with `init_from`."""
 
-import os
-from itertools import chain, islice
 from pathlib import Path
-
-import numpy as np
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.training.config import recipe_file
-from horovod_dpsgd.training.config.recipe import Legacy, Recipe
-from horovod_dpsgd.training.startup.task_checks import warn_once
-from horovod_dpsgd.training.storage.data_record import PROBES, ChatReading, DataRecord, TrainedSamples, file_digest
+from horovod_dpsgd.training.config.recipe import Recipe
+from horovod_dpsgd.training.migrate import data as migrate
+from horovod_dpsgd.training.storage.data_record import ChatReading, DataRecord, TrainedSamples
 from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
-# These decide on the classes, the split and the network, which the weights of a run depend on
-INHERITED: tuple[Legacy, ...] = ("format_13_layouts", "unseeded_task", "leaky_splits")
-COMPARED_BYTES = 2**20
 
-
-def inherited_legacy(place: Path, recipe: Recipe) -> list[Legacy]:
-    """Return the behaviors of an earlier release that a run of `recipe` keeps if it starts from these weights."""
+def has_left_unseeded(place: Path, task: str) -> bool:
+    """Return whether these weights are of this task without `seed_task`. With it, the task would draw another split."""
     try:
-        run = saved_model.run_around(place)
-        earlier = recipe_file.load(str(run / CONFIG), run, {}, elsewhere=True)
+        earlier, _ = recipe_file.read(saved_model.run_around(place) / CONFIG)
     except UserError:  # only the weights are needed to start. The run warns that it has no record of their data
-        return []
-    legacy = [name for name in INHERITED if name in earlier.legacy]
-    if legacy and not _holds_data_of(run, earlier.data_dir, recipe.data_dir):
-        # This one also decides on the arguments of a user's network, which the weights need on any data
-        return [name for name in legacy if name == "unseeded_task" and recipe.has_model_file]
-    return legacy
-
-
-def _holds_data_of(run: Path, old: Path | None, new: Path | None) -> bool:
-    """Return whether `new` has the data that a run has read in `old`. They may have grown, or been moved or copied."""
-    if old is None or new is None:
-        return old == new
-    try:
-        record = DataRecord.load(run)
-    except UserError:  # as in `trained_samples`
-        record = None
-    folder = new.parent if new.is_file() else new
-    if record and len(record.train.names) == len(record.train.digests):  # each sample is a file
-        known = np.flatnonzero(record.train.digests)
-        for index in known[:: 1 + len(known) // PROBES]:
-            file = folder / os.fsdecode(record.train.names[index])
-            if file_digest(file) == record.train.digests[index]:
-                return True
-        has_same_names = (folder / os.fsdecode(record.train.names[0])).exists()  # the files may have been resized
-        return has_same_names and old.resolve() == new.resolve()
-    if old.resolve() == new.resolve():
-        return True
-    if old.exists():
-        return _is_copy(old, new)
-    if old.name != new.name:
-        warn_once(
-            f"{old} is gone, so {new} is taken for other data than those of {run}. If they are the same, "
-            f"add --set 'legacy=[{','.join(INHERITED)}]', or their classes and split may change"
-        )
-    return old.name == new.name
-
-
-def _is_copy(old: Path, new: Path) -> bool:
-    """Return whether `new` has the largest of the first files in `old`. A small one may be a common license."""
-    files = list(islice(filter(Path.is_file, chain([old], old.rglob("*"))), PROBES))
-    if not files:
         return False
-    largest = max(files, key=os.path.getsize)
-    try:
-        with largest.open("rb") as original, (new / largest.relative_to(old)).open("rb") as copy:
-            beginning = original.read(COMPARED_BYTES)
-            return copy.read(len(beginning)) == beginning
-    except OSError:  # it has no such file
-        return False
+    return earlier.get("task") == task and earlier.get("seed_task") is False
 
 
 def trained_before(recipe: Recipe) -> TrainedSamples | None:
@@ -110,7 +54,8 @@ def _read(run: Path) -> tuple[TrainedSamples, Path | None]:
     else:
         trained = TrainedSamples(unrecorded=() if recipe.synthetic else (str(run),))
     if "chat" in recipe.task:
-        reading = ChatReading(recipe.chat_version, recipe.data_options.get("block_size"), len(trained.digests))
+        kind = migrate.rules_of(run, record).chats
+        reading = ChatReading(kind, recipe.data_options.get("block_size"), len(trained.digests))
         trained = trained._replace(chat_readings=(reading,))
     if record and record.earlier:
         return trained.union(record.earlier), None

@@ -110,10 +110,10 @@ def resume_task(folder: Path, task: Task) -> None:
 def write_task(folder: Path, task: Task, model: nn.Module | None = None) -> None:
     """Store what the task knows about its model and its data."""
     model_folder.prepare(folder, task, model)
-    _write_data_record(folder, task)
+    write_data_record(folder, task)
 
 
-def _write_data_record(folder: Path, task: Task) -> None:
+def write_data_record(folder: Path, task: Task) -> None:
     (folder / RECORDS).mkdir(exist_ok=True)
     task.save_data_record(folder / RECORDS)
 
@@ -139,7 +139,7 @@ def write_start(folder: Path, recipe: Recipe, task: Task, model: nn.Module) -> N
 def write_recipe(folder: Path, recipe: Recipe, task: Task) -> None:
     """Call it once the job has admitted this learner. From then on the folder holds a run, on these data."""
     with writing(folder):
-        _write_data_record(folder, task)
+        write_data_record(folder, task)
         write_whole(folder / CONFIG, recipe.text())
 
 

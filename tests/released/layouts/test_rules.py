@@ -9,10 +9,10 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
+from benchmarks.common.loading.rules import Rules
 from conftest import slow
 
 from benchmarks.asr.loading import corpora as speech
-from benchmarks.common.loading.rules import Rules
 from benchmarks.cv.loading import layouts as images
 from benchmarks.nlp.loading import corpora, labelled
 from benchmarks.nlp.loading.texts import Text, as_tokenized

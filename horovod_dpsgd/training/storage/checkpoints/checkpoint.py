@@ -33,7 +33,8 @@ from horovod_dpsgd.system import retention
 from horovod_dpsgd.system.checkpoint_files import CheckpointError, damage, peek, write_state
 from horovod_dpsgd.system.files import is_half_moved, move_folder, sha256, sync
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.storage import frozen_base, upgrade
+from horovod_dpsgd.training.migrate import files as migrate
+from horovod_dpsgd.training.storage import frozen_base
 from horovod_dpsgd.training.storage.checkpoints import learner_tensors, search, state_means
 from horovod_dpsgd.training.storage.checkpoints.failures import Failures
 from horovod_dpsgd.training.storage.checkpoints.manifest import MANIFEST as MANIFEST
@@ -343,7 +344,7 @@ def read(manifest: Manifest, rank: int, with_base: bool = True) -> dict[str, Any
 
 def _read_file(path: Path, mmap: bool = False) -> dict[str, Any]:
     try:
-        with upgrade.arrays_allowed():
+        with migrate.arrays_allowed():
             return dict(torch.load(path, map_location="cpu", weights_only=True, mmap=mmap))
     except pickle.UnpicklingError as error:
         match = re.search(r"GLOBAL (\S+)", str(error))

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system.files import is_half_moved, sha256, write_whole
-from horovod_dpsgd.training.storage import upgrade
+from horovod_dpsgd.training.migrate import files as migrate
 
 MANIFEST = "manifest.json"
 MEAN = "mean.pt"  # in the last checkpoint of each disk that lacks the files of some ranks
@@ -86,7 +86,7 @@ class Manifest:
     def read(cls, folder: Path) -> Manifest:
         """Read a checkpoint's manifest. Raises ValueError if it is missing or damaged, and DataError if too new."""
         try:
-            keys = upgrade.manifest(json.loads((folder / MANIFEST).read_text()), folder)
+            keys = migrate.manifest(json.loads((folder / MANIFEST).read_text()), folder)
             files = {str(name): (int(size), str(digest)) for name, (size, digest) in keys["files"].items()}
             step = int(keys["step"])
             learners = int(keys["learners"])

@@ -19,7 +19,8 @@ from torch import Tensor, nn
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.formats import FORMAT
 from horovod_dpsgd.system.files import atomic_file, move_folder, write_json, write_whole
-from horovod_dpsgd.training.storage import upgrade, user_files
+from horovod_dpsgd.training.migrate import files as migrate
+from horovod_dpsgd.training.storage import user_files
 from horovod_dpsgd.training.storage.export import transformers_layout, whisper_files
 from horovod_dpsgd.training.task import Task
 
@@ -186,15 +187,15 @@ def loading_code(run: Path, single_file: bool) -> str:
     """Return the `Task.loading_code` that the run has stored, or "" if it has none."""
     if not (run / FOLDER / LOADING).exists():
         return ""
-    stored = upgrade.loading_code(read_json(run / FOLDER / LOADING), run / FOLDER / LOADING)
+    stored = migrate.loading_code(read_json(run / FOLDER / LOADING), run / FOLDER / LOADING)
     return (stored["file" if single_file else "folder"] or "").strip()
 
 
 def network_choices(run: Path) -> dict[str, Any]:
     """Return how a run has built the user's network. It is empty if the run has no such network."""
-    if (run / FOLDER / NETWORK_CHOICES).is_file():
-        return dict(read_json(run / FOLDER / NETWORK_CHOICES))
-    return upgrade.network_choices(loading_code(run, single_file=True))
+    path = run / FOLDER / NETWORK_CHOICES
+    stored = dict(read_json(path)) if path.is_file() else {}
+    return migrate.network_choices(stored, loading_code(run, single_file=True))
 
 
 def files_beside(weights: Path) -> Path:
