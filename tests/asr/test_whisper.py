@@ -111,14 +111,13 @@ def test_the_loss_is_that_of_transformers_in_any_micro_batches(model, corpus):
     torch.testing.assert_close(sum(losses), expected)
 
 
-def test_only_the_training_loss_of_a_new_multilingual_run_has_the_language_token(model, corpus, tmp_path):
+def test_only_the_training_loss_of_a_multilingual_run_has_the_language_token(model, corpus, tmp_path):
     def first_target(task):
         return next(task.train_batches([torch.tensor([0])])).targets[0, 0]
 
     task = whisper_task(model, corpus, data_options={"language": "de"})
     assert first_target(task) == task.whisper.generation.lang_to_id["<|de|>"]
     assert next(task.shard_batches("heldout", 0, 1)).decoded.windows.targets[0, 0] == IGNORED
-    assert first_target(whisper_task(model, corpus, format=16)) == IGNORED
     assert first_target(whisper_task(save_whisper(tmp_path / "english", is_multilingual=False), corpus)) == IGNORED
 
 

@@ -195,11 +195,14 @@ def test_the_methods_of_an_exported_network_get_its_own_outputs():
     assert torch.compile(loaded.embed, backend="eager", fullgraph=True)(tokens).equal(loaded.embed(tokens))
 
 
-@pytest.mark.parametrize(("keys", "expected"), [({"format": 13}, 4), ({}, 10)])
-def test_a_stored_run_gives_its_network_the_num_classes_that_it_had(keys, expected):
+@pytest.mark.parametrize(("call", "expected"), [("make_network(classes=10)", 4), ("make_network(num_classes=10)", 10)])
+def test_a_stored_run_gives_its_network_the_num_classes_that_it_had(call, expected):
     make = "lambda num_classes=4, **sizes: torch.nn.Sequential(Net(num_classes), torch.nn.LazyLinear(sizes['classes']))"
     write({"net.py": f"{network('logits')}\nmake = {make}"})
-    own = models.of_user(recipe("net.py:make", **keys), classes=10, image_size=28, channels=1)
+    write({"run/export/loading.json": json.dumps({"format": 13, "folder": call, "file": call})})
+    stored = recipe("net.py:make")
+    stored.stored_run = Path("run")
+    own = models.of_user(stored, classes=10, image_size=28, channels=1)
     assert own.build()[0].out_features == expected
 
 

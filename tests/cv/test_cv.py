@@ -519,9 +519,7 @@ def test_loss_and_score_are_of_normalised_images(cifar):
 
 def test_with_full_decoding_all_views_are_torchvisions(folder):
     Image.fromarray(RNG.integers(0, 256, (1000, 1100, 3), np.uint8)).save(folder / "train/ape/0000.png", "JPEG")
-    found = ImageTask(
-        recipe("folder", folder, data_options={"image_size": 56, "flips": True}, legacy=["full_decoding"])
-    )
+    found = ImageTask(recipe("folder", folder, data_options={"image_size": 56, "flips": True, "full_decoding": True}))
     listed = class_folders.find(folder / "train")
     images = [listed.read(sample) for sample in range(18)]
     evaluation = v2.Compose([v2.Resize(64), v2.CenterCrop(56), v2.PILToTensor()])
@@ -675,22 +673,15 @@ def test_interim_evaluations_are_bounded_and_keep_the_share_of_each_class(folder
     assert all_of(found, "interim")[1].tolist() == [0, 0, 1, 1, 2, 2] and len(all_of(found, "heldout")[1]) == 9
     monkeypatch.setattr(image_task, "SYNTHETIC_HELDOUT", 50_000)
     assert ImageTask(recipe("cifar10", None, synthetic=True)).interim_samples == 10_000
-    assert ImageTask(recipe("cifar10", None, synthetic=True, legacy=["unbounded_evaluations"])).interim_samples is None
 
 
 @pytest.mark.parametrize("options", [{"in_memory": True}, {"min_crop": 1}])
-def test_own_images_are_mirrored_only_on_request_or_in_an_earlier_run(tmp_path, options):
+def test_own_images_are_mirrored_only_on_request(tmp_path, options):
     image = torch.from_numpy(write_folders(tmp_path / "data/train", 1, (16, 16))[0])
     write_folders(tmp_path / "data/val", 1)
     both = [image, image.flip(2)]
-    earlier = ["mirrored_images"]
-    for flips, legacy, expected in (
-        (None, [], [image]),
-        (True, [], both),
-        (None, earlier, both),
-        (False, earlier, [image]),
-    ):
-        keys = {"data_options": options | {"image_size": 16, "flips": flips}, "legacy": legacy}
+    for flips, expected in ((None, [image]), (True, both), (False, [image])):
+        keys = {"data_options": options | {"image_size": 16, "flips": flips}}
         ((seen, _),) = train_batches(ImageTask(recipe("folder", tmp_path / "data", **keys)), [0] * 20)
         assert torch.equal(seen.unique(dim=0), torch.stack(expected).unique(dim=0))
 

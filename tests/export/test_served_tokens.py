@@ -8,7 +8,6 @@ from unittest import mock
 
 import numpy as np
 import pytest
-import yaml
 from support.dialogues import tokenizers, transformers
 from support.inference_commands import evaluate, predict, train
 from support.pretrained import config_of, task_of
@@ -146,14 +145,12 @@ def test_a_space_after_a_prompt_without_a_template_is_trained(tmp_path):
     assert {task.marked(sample) for sample in task.train} >= {"It is[[ 7</s>]]", "It is[[ yes</s>]]"}
 
 
-def test_a_stored_run_keeps_its_masks_beside_new_ones_in_the_cache(tmp_path, learners):
+def test_a_run_without_whole_answers_has_its_own_masks_in_the_cache(tmp_path, learners):
     base = save_base(tmp_path / "base", "plain", TEMPLATES["a space before the answer"])
-    old = chat_task(base, chat_version=1)
+    new = chat_task(base)
+    options = new.recipe.data_options | {"whole_answers": False}
+    old = ChatTask(new.recipe.model_copy(update={"data_options": options}))
     run = train(old.recipe, old, learners, tmp_path / "run")
-    new = ChatTask(old.recipe.model_copy(update={"chat_version": 2}))
-    stored = yaml.safe_load((run / "config.yaml").read_text()) | {"format": 20}
-    del stored["chat_version"]
-    (run / "config.yaml").write_text(yaml.safe_dump(stored))
     resumed = ChatTask(recipe_file.load(str(run / "config.yaml"), run, {}))
     for task, expected in ((new, "<q> a<a>[[ 7</s>]]"), (resumed, "<q> a<a> [[7</s>]]")):
         assert expected in map(task.marked, (*task.train, *task.heldout))

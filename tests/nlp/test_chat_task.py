@@ -1,7 +1,5 @@
 """Each conversation is one sample, and only its answers are trained on."""
 
-import shutil
-
 import pytest
 import torch
 from conftest import HUNG, REPOSITORY, error_line, run
@@ -14,8 +12,6 @@ from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.loading.chat_template import Conversation
 from benchmarks.nlp.loading.messages import exchange
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.training.storage.data_record import DataRecord
-from horovod_dpsgd.training.storage.user_files import RECORDS
 from horovod_dpsgd.training.task import split
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -59,21 +55,6 @@ def test_preparing_a_chat_takes_time_linear_in_its_length(tmp_path, monkeypatch,
     assert sum(rendered) < 10 * len(chat)
 
 
-SPACED = TEMPLATE.replace(":{{ m.content", ": {{ m.content")  # `chat_version` 1 does not train that space
-SUMS = [{"prompt": f"{number}+1", "completion": f"is {number + 1}, I think"} for number in range(100, 220)]
-
-
-def started(folder, earlier, name, chat_version, block_size, init_from=None):
-    """Returns the task of a new run on the same file, and stores what the run would."""
-    options = earlier.recipe.data_options | {"block_size": block_size}
-    keys = {"chat_version": chat_version, "data_options": options, "init_from": init_from and folder / init_from}
-    task = ChatTask(earlier.recipe.model_copy(update=keys))
-    (folder / name / RECORDS).mkdir(parents=True)
-    (folder / name / "config.yaml").write_text(task.recipe.text())
-    task.save_data_record(folder / name / RECORDS)
-    return task
-
-
 def questions(task):
     return {task.marked(sample)[:8] for sample in task.heldout}
 
@@ -83,32 +64,9 @@ def test_the_split_does_not_depend_on_the_masks(tmp_path):
         chats = [[FIRST[0] | {"content": f"{n:05}"}, FIRST[1] | {"weight": weight}, *SECOND] for n in range(60)]
         (tmp_path / str(weight)).mkdir()
         task = chat_task(tmp_path / str(weight), [{"messages": chat} for chat in chats])
-        return questions(ChatTask(task.recipe.model_copy(update={"chat_version": 3})))
+        return questions(task)
 
     assert held_out(0) == held_out(1)
-
-
-@pytest.mark.parametrize(("version", "block_size", "recorded"), [(1, 64, 114), (2, 20, 114), (3, 20, 114), (1, 64, 70)])
-def test_a_run_holds_out_only_what_its_initial_weights_have_not_seen(
-    tmp_path, monkeypatch, version, block_size, recorded
-):
-    """Earlier releases recorded only the first samples."""
-    fresh = started(tmp_path, chat_task(tmp_path, SUMS, SPACED), "fresh", 3, 64)
-    first = started(tmp_path, fresh, "first", version, block_size)
-    assert len(questions(first)) == 6 and questions(first) != questions(fresh)
-    if recorded < first.samples:
-        monkeypatch.setattr(chat_module, "RECORDED", recorded)
-        record = DataRecord.load(tmp_path / "first")
-        train = record.train._replace(digests=record.train.digests[:recorded])
-        record._replace(train=train).save(tmp_path / "first" / RECORDS)
-    second = started(tmp_path, fresh, "second", 3, 64, init_from="first")
-    assert questions(second) == questions(first)
-
-    shutil.rmtree(tmp_path / "first")
-    second.recipe.stored_run = tmp_path / "second"
-    resumed = ChatTask(second.recipe)
-    assert questions(resumed) == questions(first) and not resumed.heldout_has_changed
-    assert questions(started(tmp_path, fresh, "third", 3, 30, init_from="second")) == questions(first)
 
 
 def test_named_columns_are_read_and_cuts_are_counted(tmp_path, capsys):
@@ -150,18 +108,18 @@ def test_bad_input_is_refused(tmp_path, answer, options, cause):
 
 @pytest.mark.parametrize("accumulate", [1, 2])
 def test_the_loss_is_that_of_transformers(tmp_path, accumulate):
-    made, model = chat_task(tmp_path, COUNTING, equal_token_weights=True), small_model()
+    made, model = chat_task(tmp_path, COUNTING), small_model()
     tokens, is_answer, _ = batch = next(made.train_batches([torch.tensor([0, 1, 9, 17])]))
     expected = model(tokens, attention_mask=tokens > 0, labels=tokens.where(is_answer, -100)).loss
     torch.testing.assert_close(sum(made.loss(model, part) for part in split(batch, accumulate)) / accumulate, expected)
 
 
-@pytest.mark.parametrize("is_new_run", [True, False])
-def test_a_token_weighs_the_same_in_every_learners_batch(tmp_path, is_new_run):
-    made, model = chat_task(tmp_path, COUNTING[:19], equal_token_weights=is_new_run), small_model()
+@pytest.mark.parametrize("are_equal", [True, False])
+def test_a_token_weighs_the_same_in_every_learners_batch(tmp_path, are_equal):
+    made, model = chat_task(tmp_path, COUNTING[:19], equal_token_weights=are_equal), small_model()
     everything = torch.arange(made.samples)
     whole, *halves = made.train_batches([everything, *everything.chunk(2)])  # short answers, and long ones
-    references = [whole] if is_new_run else halves
+    references = [whole] if are_equal else halves
     expected = [model(tokens, labels=tokens.where(is_answer, -100)).loss for tokens, is_answer, _ in references]
     actual, weights = [made.loss(model, half) for half in halves], list(model.parameters())
     torch.testing.assert_close(*(torch.autograd.grad(torch.stack(each).mean(), weights) for each in (actual, expected)))
@@ -233,7 +191,6 @@ def test_the_conversations_of_a_user_stay_on_one_side(tmp_path):
         return train & heldout
 
     assert len(task.heldout) == 5 and not shared_users(task)
-    assert shared_users(ChatTask(task.recipe.model_copy(update={"legacy": ["leaky_splits"]})))
 
 
 def test_copies_of_held_out_conversations_are_not_trained_on(tmp_path):
@@ -243,4 +200,3 @@ def test_copies_of_held_out_conversations_are_not_trained_on(tmp_path):
     write(recipe.data_dir / "train.jsonl", COUNTING)
     write(recipe.data_dir / "valid.jsonl", COUNTING[:3])
     assert ChatTask(recipe).samples == 17
-    assert ChatTask(recipe.model_copy(update={"legacy": ["leaky_splits"]})).samples == 20

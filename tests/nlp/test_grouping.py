@@ -88,18 +88,11 @@ def test_groups_have_the_gradient_of_the_batch_and_are_no_larger_than_in_the_tri
         assert tried[0][0].shape[1] >= max(longest, *(group[0].shape[1] for group in groups))
 
 
-def test_a_stored_run_keeps_its_order_and_its_evaluation_is_the_same(task_and_model):
+def test_an_evaluation_is_the_same_without_groups(task_and_model):
     task, model = task_and_model
     in_groups = evaluate_alone(model, task).metrics()
-    task.recipe.legacy = ["ungrouped_batches"]
+    task.micro_batches = split
     assert evaluate_alone(model, task).metrics() == pytest.approx(in_groups, rel=1e-5)
-
-    (batch,) = task.train_batches([ROWS])
-    losses = []
-    for parts in (task.micro_batches(batch, 2), split(batch, 2)):
-        torch.manual_seed(0)  # for dropout
-        losses.append([task.loss(model.train(), part).item() for part in parts])
-    assert losses[0] == losses[1]
 
 
 class Waits(TorchDispatchMode):

@@ -62,10 +62,12 @@ def texts(*words):
     return [row["text"] for row in predict(*words)]
 
 
-@pytest.mark.parametrize(("model", "version"), [("transformer", 1), slow("transformer", 2), ("gpt2", 2)])
-def test_a_language_model_is_scored_and_continues_beyond_its_context(make_run, tmp_path, capsys, model, version):
+@pytest.mark.parametrize(
+    ("model", "tokenize"), [("transformer", "lines"), slow("transformer", "whole"), ("gpt2", "whole")]
+)
+def test_a_language_model_is_scored_and_continues_beyond_its_context(make_run, tmp_path, capsys, model, tokenize):
     data = write_files(tmp_path / "data", {"train.txt": VERSE * 99, "valid.txt": VERSE * 9})
-    run = make_run("text", data, model, {"block_size": 13, "vocabulary": 300}, data_version=version)
+    run = make_run("text", data, model, {"block_size": 13, "vocabulary": 300, "tokenize": tokenize})
     assert_figures_of_result(run)
     assert evaluate(run, "--split=train")["tokens"] == 99 * 6 // 13 * 12
     assert "no test split" in refusal(evaluate, run, "--split=test")
@@ -118,13 +120,12 @@ def test_a_language_model_is_scored_on_exactly_the_text_that_was_named(make_run,
     assert "no test split" in refusal(evaluate, run, "--split=test")
 
 
-@pytest.mark.parametrize(("legacy", "blocks"), [([], 4), (["unbounded_evaluations"], 9)])
-def test_evaluations_during_a_new_run_are_bounded(tmp_path, legacy, blocks):
+def test_evaluations_during_a_run_are_bounded(tmp_path):
     data = write_files(tmp_path, {"train.txt": VERSE * 99, "eval.txt": VERSE * 9})
     options = {"block_size": 6, "vocabulary": 300, "interim_samples": 4}
-    recipe = Recipe(task="text", data_dir=data, model="transformer", data_options=options, legacy=legacy, **TRAINING)
+    recipe = Recipe(task="text", data_dir=data, model="transformer", data_options=options, **TRAINING)
     task = TASKS["text"](recipe, True)
-    assert [len(next(task.shard_batches(part, 0, 1))[0]) for part in ("interim", "heldout")] == [blocks, 9]
+    assert [len(next(task.shard_batches(part, 0, 1))[0]) for part in ("interim", "heldout")] == [4, 9]
 
 
 def test_an_adapter_finds_its_base_from_another_folder(make_run, tmp_path, monkeypatch):

@@ -176,7 +176,7 @@ def test_a_run_of_version_0_5_resumes_on_the_tokens_in_its_cache(text, tmp_path,
     token_files.load(Text((text / "valid.txt",)), earlier, "text-valid")
     assert earlier.encoder().tokenizer.decode(tokens.tolist()).startswith(" ")
     keys = yaml.safe_load(recipe("text", text).text())
-    for key in ("format", "legacy", "data_version", "chat_version", "init_from"):
+    for key in ("format", "seed_task", "init_from"):
         del keys[key]
     for name in ("config.yaml", "own.yaml"):
         (tmp_path / name).write_text(yaml.safe_dump(keys))

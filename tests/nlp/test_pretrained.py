@@ -71,7 +71,7 @@ def test_an_export_stops_where_predict_does(tmp_path, learners, name, rank, is_t
         ({}, [END, TURN]),
         ({"model_options": {"lora_rank": 2, "trained_tokens": [9, 7]}}, [7, 9]),
         ({"model_options": {"lora_rank": 2, "base_dtype": "bfloat16"}}, [END, TURN]),
-        ({"legacy": ["frozen_embeddings"]}, []),
+        ({"model_options": {"lora_rank": 2, "trained_tokens": []}}, []),
     ],
 )
 def test_lora_trains_the_untrained_tokens_of_the_data(tmp_path, keys, expected):
@@ -259,7 +259,6 @@ def test_experts_get_the_balancing_loss_of_their_own_forward(tmp_path, model_typ
         (True, {}, 0.25, "with the weight 0.25"),
         (False, {}, 0, "without a balancing loss"),
         (True, {"model_options": {"output_router_logits": False}}, 0, "without a balancing loss"),
-        (True, {"legacy": ["unbalanced_experts"]}, 0, ""),
     ],
 )
 def test_experts_are_balanced_on_request_and_still_generate(tmp_path, capsys, stored, keys, weight, remark):

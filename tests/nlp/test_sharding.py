@@ -26,7 +26,6 @@ from horovod_dpsgd.training.config import topology_choice
 from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.coordinators.elastic import check_recipe
 from horovod_dpsgd.training.evaluation import evaluate_alone
-from horovod_dpsgd.training.storage import upgrade
 from horovod_dpsgd.training.storage.checkpoints import checkpoint, shard_files
 from horovod_dpsgd.training.storage.export import saved_model
 from horovod_dpsgd.training.storage.run_folder import read_result
@@ -154,14 +153,13 @@ def test_hosts_gossip_compressed_shards_and_resume_exactly(runs, loaded_python, 
 
 
 @pytest.mark.mpi
-def test_amp_gathers_in_bfloat16_unless_the_run_began_without(runs, mpirun, tmp_path):
-    stored = upgrade.numbered_recipe({"format": 18, "shard_model": True, "amp": True}, "")
-    options = {"new": "", "old": f"--set legacy=[{stored['legacy'][0]}]"}
-    mpirun(2, RUNS, *(command(runs, tmp_path / name, f"--amp --max-steps 3 {more}") for name, more in options.items()))
-    new, old = (read_result(tmp_path / name) for name in options)
-    assert 0 < abs(new["heldout"]["loss"] - old["heldout"]["loss"]) < 0.005
-    assert new["bytes_sent_per_step"] / old["bytes_sent_per_step"] == pytest.approx(2 / 3, abs=0.01)
-    assert {tensor.dtype for tensor in saved_model.load([tmp_path / "new"]).weights.values()} == {torch.float32}
+def test_amp_gathers_in_bfloat16(runs, mpirun, tmp_path):
+    options = {"amp": "--amp", "float32": ""}
+    mpirun(2, RUNS, *(command(runs, tmp_path / name, f"--max-steps 3 {more}") for name, more in options.items()))
+    rounded, exact = (read_result(tmp_path / name) for name in options)
+    assert 0 < abs(rounded["heldout"]["loss"] - exact["heldout"]["loss"]) < 0.005
+    assert rounded["bytes_sent_per_step"] / exact["bytes_sent_per_step"] == pytest.approx(2 / 3, abs=0.01)
+    assert {tensor.dtype for tensor in saved_model.load([tmp_path / "amp"]).weights.values()} == {torch.float32}
 
 
 @pytest.mark.mpi

@@ -5,7 +5,6 @@ import importlib
 import re
 from functools import cache
 from pathlib import Path
-from typing import get_args
 
 import pytest
 from conftest import REPOSITORY
@@ -13,7 +12,7 @@ from conftest import REPOSITORY
 from benchmarks.common.options import Options, of_function
 from benchmarks.cv.models import MODELS
 from horovod_dpsgd import __version__, console, mixing
-from horovod_dpsgd.training.config.recipe import Legacy, Recipe
+from horovod_dpsgd.training.config.recipe import Recipe
 
 FOLDERS = ("docs", "examples", "results", "benchmarks", "hostfiles", "patches")
 PAGES = [*REPOSITORY.glob("*.md"), *(page for name in FOLDERS for page in (REPOSITORY / name).rglob("*.md"))]
@@ -48,11 +47,6 @@ def test_every_recipe_key_is_described():
     first_column = re.findall(r"^\|.*?\|", prose(REPOSITORY / "docs/recipe-keys.md"), re.MULTILINE)
     described = re.findall(r"`(\w+)`", "".join(first_column))
     assert set(described) == {*Recipe.model_fields, "lr_scale", "synthetic_lr", "default_decay_gamma"}
-
-
-def test_every_value_of_legacy_is_described():
-    section = prose(REPOSITORY / "docs/formats.md").partition("# Old runs keep their behavior")[2]
-    assert set(re.findall(r"^\| `(\w+)` \|", section, re.MULTILINE)) == set(get_args(Legacy))
 
 
 def test_the_table_of_combinations_names_exactly_the_refused_pairs():

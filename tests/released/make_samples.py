@@ -1,10 +1,11 @@
 """Let commits write small runs and optimizer states from generated data, into samples/VERSION-COMMIT.tar.xz.
 
 make samples COMMIT=HEAD
+
+If a commit has its archive already, that only gets the runs that it lacks.
 """
 
 import json
-import random
 import re
 import shutil
 import subprocess
@@ -15,9 +16,8 @@ from pathlib import Path
 
 import yaml
 from conftest import REPOSITORY, find_program, session_resources
-from PIL import Image
-from support.whisper import save_whisper, write_corpus
 
+from released import sample_data
 from released.jobs import END, SAMPLES, SAVED, launch, train
 
 SHARED = {"algo": "dpsgd", "device": "cpu", "batch_size": 4, "max_steps": END, "checkpoint_every": SAVED}
@@ -48,6 +48,31 @@ WHISPER = SHARED | {
     "lr": 0.003,
     "eval_own": False,
 }
+# The data of these are split by the run, or read by rules that have changed. So the release also scores the checkpoint
+SCORED = SHARED | {"eval_every": SAVED, "eval_own": False}
+TUNING = SCORED | {"optimizer": "adamw", "lr": 0.01}
+CHAT = TUNING | {
+    "task": "chat",
+    "data_dir": "chats.jsonl",
+    "data_options": {"block_size": 32},
+    "model": "hf:base",
+    "model_options": {"pretrained": True, "lora_rank": 1},
+}
+LABELLED = TUNING | {
+    "task": "passages",
+    "data_dir": "reviews.jsonl",
+    "model": "hf:encoder",
+    "model_options": {"pretrained": True},
+}
+SPEECH = SCORED | {
+    "task": "speech",
+    "data_dir": "speech",
+    "data_options": {"unroll": 4},
+    "model": "bilstm",
+    "model_options": {"layers": 1, "cells": 2, "bottleneck": None},
+    "lr": 0.1,
+    "momentum": 0.9,
+}
 RECIPES = {
     "cv-folders": IMAGES,
     "nlp-text": TEXT,
@@ -55,25 +80,32 @@ RECIPES = {
     "asr-whisper": WHISPER,
     "nlp-sharded": TEXT | {"shard_model": True},
     "nlp-one-learner": TEXT | {"ranks_per_learner": 2},
+    "cv-own-split": IMAGES | SCORED | {"data_dir": "photos"},
+    "nlp-chat-lora": CHAT,
+    "nlp-labelled": LABELLED,
+    "asr-prepared": SPEECH,
 }
 
 
-def write_data(folder: Path) -> None:
-    chance = random.Random(1)
-    for split, count in {"train": 6, "val": 3}.items():
-        for name, tint in {"dusk": "purple", "meadow": "green"}.items():
-            (path := folder / "images" / split / name).mkdir(parents=True)
-            for index in range(count):
-                noise = Image.frombytes("RGB", (8, 6), chance.randbytes(144)).resize((64, 48))
-                Image.blend(noise, Image.new("RGB", noise.size, tint), 0.2).save(path / f"{index}.jpg")
-    (folder / "text").mkdir()
-    pieces = ["rain ", "falls ", "on ", "roofs ", "and ", "rivers ", "\n", "\n\n", "  "]  # tokens can span lines
-    for split, count in {"train": 1500, "valid": 200}.items():
-        (folder / "text" / f"{split}.txt").write_text("".join(chance.choices(pieces, k=count)))
+def runs_of(source: Path) -> list[str]:
+    """Returns the runs that a commit can train."""
+    modules = {path.stem for path in source.glob("horovod_dpsgd/training/**/*.py")}
+    is_possible = {
+        "cv-elastic": any(name.startswith("elastic") for name in modules),
+        "asr-whisper": (source / "benchmarks/asr/whisper_task.py").exists(),
+        "nlp-sharded": "sharding" in modules,
+        "nlp-one-learner": bool({"common_tensors", "learner_tensors"} & modules),
+        "cv-own-split": any(source.glob("benchmarks/cv/**/layouts.py")),
+        "nlp-chat-lora": (source / "benchmarks/nlp/chat_task.py").exists(),
+        "nlp-labelled": (source / "benchmarks/nlp/labelled_task.py").exists(),
+    }
+    return [name for name in RECIPES if is_possible.get(name, True)]
 
 
 def write_run(source: Path, folder: Path, name: str) -> None:
     """The run keeps its result, but only the checkpoint from its middle."""
+    if not (folder / RECIPES[name]["data_dir"]).exists():
+        sample_data.WRITERS[RECIPES[name]["data_dir"]](folder, source)
     (folder / f"{name}.yaml").write_text(yaml.safe_dump(RECIPES[name]))
     train(source, folder, name, "--recipe", f"{name}.yaml")
     run = folder / name
@@ -85,7 +117,7 @@ def write_run(source: Path, folder: Path, name: str) -> None:
         train(source, resumed, name, "--resume", "auto")
         shutil.copy(resumed / name / "result.json", run)
     result = json.loads((run / "result.json").read_text())
-    for path in run.glob(".horovod_dpsgd/base/sources.json"):
+    for path in [*run.glob(".horovod_dpsgd/base/sources.json"), *run.glob("export/adapter_config.json")]:
         path.write_text(path.read_text().replace(f"{folder.resolve()}/", ""))
     (run / "result.json").write_text(json.dumps(result | {"hosts": ["host"] * len(result["hosts"])}))
 
@@ -111,25 +143,18 @@ def make_samples(commit: str, scratch: Path) -> Path:
     shutil.unpack_archive(scratch / "source.zip", source)
     version = re.search(r'__version__ = "(.+)"', (source / "horovod_dpsgd/__init__.py").read_text())[1]
 
-    (folder / "states").mkdir(parents=True)
-    launch(source, folder, find_program("stored_states.py"), "store", "states")
-    assert json.loads((folder / "states/store-0.json").read_text())["version"] == version, "other code was imported"
-    shutil.rmtree(folder / "states/resumed", ignore_errors=True)
-    write_data(folder)
-    names = ["cv-folders", "nlp-text"]
-    if any((source / "horovod_dpsgd/training").rglob("elastic*.py")):
-        names.append("cv-elastic")
-    if (source / "benchmarks/asr/whisper_task.py").exists():
-        save_whisper(folder / "whisper", width=4)
-        write_corpus(folder / "vowels", speakers=("ann", "cy"), suffix="ogg")
-        names.append("asr-whisper")
-    if (source / "horovod_dpsgd/training/sharding.py").exists():
-        names.append("nlp-sharded")
-    if {"common_tensors", "learner_tensors"} & {path.stem for path in source.glob("horovod_dpsgd/training/**/*.py")}:
-        names.append("nlp-one-learner")
-    for name in names:
-        write_run(source, folder, name)
-    pack(folder, target := SAMPLES / f"{version}-{commit}.tar.xz")
+    target = SAMPLES / f"{version}-{commit}.tar.xz"
+    if target.exists():
+        shutil.unpack_archive(target, folder)
+    else:
+        (folder / "states").mkdir(parents=True)
+        launch(source, folder, find_program("stored_states.py"), "store", "states")
+        assert json.loads((folder / "states/store-0.json").read_text())["version"] == version, "other code was imported"
+        shutil.rmtree(folder / "states/resumed", ignore_errors=True)
+    for name in runs_of(source):
+        if not (folder / name).exists():
+            write_run(source, folder, name)
+    pack(folder, target)
     return target
 
 

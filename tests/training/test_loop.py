@@ -132,14 +132,14 @@ def test_the_hosts_of_an_elastic_job_agree_on_its_length_and_intervals(loaded_py
     command = [*words, "--first-place=0", PROGRAM, "--set=task=chat", "--output", tmp_path / "a"]
     first = subprocess.Popen(command, env=environment(), stderr=subprocess.PIPE, text=True)
     other = ["--max-steps=90", "--set=eval_every=7", "--checkpoint-every=20", f"--output={tmp_path}/b"]
-    other += ["--set=task=chat", "--set=chat_version=1"]  # as in a run of format 20, which the first host lacks
+    other += ["--set=task=chat", "--set=data_options.whole_answers=false"]  # as in a run that the first host lacks
     warnings = run([*words, "--first-place=1", str(PROGRAM), *other], HUNG, 0).stderr
     warnings += first.communicate(timeout=HUNG)[1]
     assert first.returncode == 0, warnings
     (steps,) = map(int, re.findall(r"uses the job's max_steps (\d+)", warnings))  # either host may be the earlier one
     for folder in (tmp_path / "a", tmp_path / "b"):
         assert read_result(folder)["steps"] == steps
-        assert read_result(folder)["config"]["chat_version"] == 1
+        assert read_result(folder)["config"]["data_options"] == {"whole_answers": False}
         assert weight_of(folder) == pytest.approx(weight_after(steps), rel=1e-5)
 
 

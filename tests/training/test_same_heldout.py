@@ -13,7 +13,6 @@ from horovod_dpsgd.job.seeds import generator, seed_everything
 from horovod_dpsgd.training import Recipe, same_heldout
 from horovod_dpsgd.training.heldout_sketch import Sketch, overlap
 from horovod_dpsgd.training.startup import seeded, task_checks
-from horovod_dpsgd.training.storage import upgrade
 
 KEYS = dict(task="table", model="mlp", lr=1, batch_size=2, epochs=1)
 ROWS = torch.randn(5000, 4, generator=torch.Generator().manual_seed(0))
@@ -63,8 +62,8 @@ def test_a_task_draws_by_the_seed_of_its_run():
     assert made[0] == made[2] and not set(made[0]) & set(made[1])
 
 
-def test_the_task_of_an_older_run_draws_by_the_seed_of_its_script(tmp_path):
-    recipe = Recipe(**upgrade.recipe(KEYS | {"format": 14}, tmp_path / "config.yaml"))
+def test_without_seed_task_a_task_draws_by_the_seed_of_its_script():
+    recipe = Recipe(**KEYS, seed_task=False)
     seed_everything(42)
     expected = draws(recipe)
     seed_everything(42)

@@ -168,8 +168,19 @@ def _to_19(keys: Keys) -> Keys:
     chosen = keys.get("auto_keys", [])
     if not keys.get("auto_topology") or not isinstance(chosen, list):
         return keys
-    choice = {key: keys.get(key) for key in ("topology", *chosen)}
+    original = _choice_of_format_18(keys, chosen)
+    choice = {key: original.get(key) for key in ("topology", *chosen)}
     return keys | {"auto_choice": choice, "auto_hosts": None}
+
+
+def _choice_of_format_18(keys: Keys, chosen: list[str]) -> Keys:
+    """Return the closest of that format's three choices. What differs from it is the user's edit, and must stay."""
+    if "ranks_per_learner" in chosen:
+        ranks = keys.get("ranks_per_learner")
+        return {"topology": "matching", "compression": 16, "ranks_per_learner": None if ranks in (1, "host") else ranks}
+    if keys.get("compression", "none") != "none" and (chosen or keys.get("topology") == "hierarchical"):
+        return {"topology": "hierarchical", "compression": 4}
+    return {} if chosen else {"topology": "matching"}
 
 
 def _to_22(keys: Keys) -> Keys:

@@ -12,7 +12,7 @@ from benchmarks.asr import prepare
 from benchmarks.asr.loading import audio, corpora
 from benchmarks.asr.loading.commands import Excerpt
 from benchmarks.asr.loading.writing import PartWriter
-from benchmarks.common.loading import rules
+from benchmarks.common.migrate import ManifestsOf13
 from horovod_dpsgd.errors import DataError
 
 pytestmark = pytest.mark.usefixtures("cache")
@@ -129,7 +129,7 @@ def test_an_interrupted_preparation_keeps_the_split_of_earlier_versions(tmp_path
 def test_an_interrupted_preparation_keeps_the_tables_that_its_release_chose(tmp_path, monkeypatch):
     tables = {"train.csv": "file,text\na.wav,go\nb.wav,stop\n", "dev.csv": "file,text,phones\nc.wav,no,N OW\n"}
     data = write(tmp_path / "data", tables, "a.wav b.wav c.wav")
-    begun = corpora.find(data, None, None, rules=rules.FORMAT_13)
+    begun = corpora.find(data, None, None, manifests_class=ManifestsOf13)
     assert begun != corpora.find(data, None, None)
     audio._check_same(tmp_path / "out/pieces", begun, audio.Settings())
     monkeypatch.setattr(audio, "prepare", lambda _output, parts, *_: parts)
@@ -156,4 +156,4 @@ def test_a_column_of_patients_stands_for_the_speakers(tmp_path):
         return len({int(spoken.words[1]) % 10 for spoken in heldout})
 
     assert held_out_patients() == 1
-    assert held_out_patients(columns={"speaker": ""}) == held_out_patients(rules=rules.FORMAT_25) > 1
+    assert held_out_patients(columns={"speaker": ""}) == held_out_patients(finds_speakers=False) > 1

@@ -1,5 +1,7 @@
 """Very large input is read with a warning, and JSON that is too deep is refused. Both name its file and line."""
 
+import os
+
 import pytest
 from conftest import REPOSITORY, error_line
 from support.chats import chat_task
@@ -64,8 +66,10 @@ def test_a_huge_conversation_trains_the_same_tokens_without_being_tokenized_whol
     monkeypatch.setattr(dialogues.Dialogues, "parts", measured)
     task = chat_task(tmp_path, [{"messages": messages.exchange("a", digit * 300)} for digit in "12"])
     assert set(lengths) == {100}
-    earlier = ChatTask(task.recipe.model_copy(update={"chat_version": 1}))
-    assert sorted(map(list, [*task.train, *task.heldout])) == sorted(map(list, [*earlier.train, *earlier.heldout]))
+    monkeypatch.setattr(limits, "MAX_CONVERSATION", 1000)
+    os.utime(task.recipe.data_dir, (0, 0))  # so that its tokens are not taken from the cache
+    whole = ChatTask(task.recipe)
+    assert sorted(map(list, [*task.train, *task.heldout])) == sorted(map(list, [*whole.train, *whole.heldout]))
     assert max(lengths) > 300
 
 

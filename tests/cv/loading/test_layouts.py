@@ -12,7 +12,7 @@ from conftest import REPOSITORY, error_line
 from support.image_layouts import CLASSES, SAMPLES, append, png, write, write_parquet
 
 from benchmarks.common.loading import manifests, splits, tables
-from benchmarks.cv import image_task
+from benchmarks.cv import image_task, migrate
 from benchmarks.cv.loading import layouts
 from benchmarks.cv.loading.datasets import DATA_SETS
 from horovod_dpsgd.errors import DataError
@@ -173,14 +173,14 @@ def test_a_pretrained_model_for_cifar_takes_other_images(data, size, name):
 
 
 @pytest.mark.parametrize(
-    ("legacy", "source"),
-    [(["class_folders_only", "unrecorded_splits"], "test/"), (["unrecorded_splits"], "val_few.csv"), ([], "Val/")],
+    ("kind", "source"),
+    [(migrate.LayoutOf10, "test/"), (migrate.LayoutOf12, "val_few.csv"), (layouts.Layout, "Val/")],
 )
-def test_a_run_without_a_record_keeps_the_rules_that_it_began_with(data, legacy, source):
+def test_a_run_without_a_record_keeps_the_rules_that_it_began_with(data, kind, source):
     for split in ("train", "Val", "holdout", "test"):
         write(data, split + "/{label}/{id}.png")
     append(data / "val_few.csv", b"file,label\ntest/car/000.png,car\n")
-    assert f"{data}/{source}" in layouts.find_parts(data, legacy=legacy)[1].source
+    assert f"{data}/{source}" in layouts.find_parts(data, kind=kind)[1].source
 
 
 @pytest.mark.parametrize(
@@ -193,7 +193,7 @@ def test_a_run_that_takes_any_table_skips_only_its_own_predictions(data, tmp_pat
     write(data, "{label}/{id}.png", "classes.csv", "file,class,probability", row)
     written = (tmp_path / "run/config.yaml").stat().st_mtime - age
     os.utime(data / "classes.csv", (written, written))
-    train, _ = layouts.find_parts(data, legacy=["unrecorded_splits"], run=tmp_path / "run")
+    train, _ = layouts.find_parts(data, kind=migrate.LayoutOf12, run=tmp_path / "run")
     assert train.tables == (("classes.csv",) if is_read else ())
 
 
@@ -351,16 +351,15 @@ def test_copies_and_groups_stay_on_one_side(data):
     assert not on_both_sides(4) and not on_both_sides(4, group_column="patient_id")
     assert "the same patient_id stay on one side" in find(data)[0].remarks[0]
 
-    earlier = layouts.find_parts(data, legacy=["leaky_splits"])
+    earlier = layouts.find_parts(data, kind=migrate.LayoutOf25)
     assert contents(earlier[1]) == contents(find(data, group_column="")[1])
-    assert "the scores too good" in earlier[0].remarks[0]
 
 
 def test_copies_of_a_validation_split_are_not_trained_on(data):
     write(data, "{split}/{label}/{id}.png")
     append(data / "train/car/again.png", png(30))
     assert [len(part.files) for part in find(data)] == [30, 10]
-    assert len(layouts.find_parts(data, legacy=["leaky_splits"])[0].files) == 31
+    assert len(layouts.find_parts(data, kind=migrate.LayoutOf25)[0].files) == 31
 
 
 def test_without_copies_the_names_alone_decide():

@@ -115,11 +115,11 @@ def test_a_changed_photo_is_noticed_even_with_its_old_size_and_time(photos, cach
     assert torch.equal(after, both_views(photos)) and not torch.equal(after, before)
 
 
-@pytest.mark.parametrize(("legacy", "in_memory"), [([], False), ([], True), (["full_decoding"], False)])
-def test_evaluate_predict_and_the_export_see_the_pixels_of_the_run(photos, learners, tmp_path, legacy, in_memory):
+@pytest.mark.parametrize("options", [{}, {"in_memory": True}, {"full_decoding": True}])
+def test_evaluate_predict_and_the_export_see_the_pixels_of_the_run(photos, learners, tmp_path, options):
     heldout = shutil.copytree(photos, photos.with_name("val"))
-    data = {"task": "folder", "data_dir": photos.parent, "data_options": {"image_size": 16, "in_memory": in_memory}}
-    recipe = Recipe(**data, legacy=legacy, model="mlp", lr=0.05, batch_size=4, max_steps=5)
+    data = {"task": "folder", "data_dir": photos.parent, "data_options": {"image_size": 16} | options}
+    recipe = Recipe(**data, model="mlp", lr=0.05, batch_size=4, max_steps=5)
     run = train(recipe, task := TASKS["folder"](recipe, True), learners, tmp_path / "run")
     loss = read_result(run)["heldout"]["loss"]
     assert evaluate(run)["loss"] == loss

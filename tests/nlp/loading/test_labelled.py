@@ -79,13 +79,12 @@ def test_columns_are_selected_by_number_with_or_without_a_header(tmp_path, heade
     assert sorted(train + heldout) == sorted(days("1", "2"))
 
 
-def parts_of_run(folder, files, legacy=(), **options):
+def parts_of_run(folder, files, **options):
     """Writes the files, and returns the training and the held-out samples of a new run."""
     load(folder, files)
-    recipe = Recipe(task="passages", model="bert", lr=1, batch_size=1, epochs=1, legacy=legacy)
     options = DataOptions(**options)
-    found, reader = find_files(folder, recipe, options, None, print)
-    parts, _ = new_parts(found, reader, recipe, options, None)
+    found, reader = find_files(folder, options, None, print)
+    parts, _ = new_parts(found, reader, options, None)
     return parts[:2]
 
 
@@ -95,7 +94,6 @@ def parts_of_run(folder, files, legacy=(), **options):
         ({}, True),
         ({"group_column": "USER_ID"}, True),
         ({"group_column": ""}, False),
-        ({"legacy": ["leaky_splits"]}, False),
     ],
 )
 def test_the_texts_of_a_user_stay_on_one_side(tmp_path, keys, is_grouped):

@@ -6,61 +6,68 @@ A failure means that a change reads somebody's data differently. The answer to a
 import json
 import re
 from collections import Counter
-from pathlib import Path
 
 import pytest
-from benchmarks.common.loading.rules import Rules
 from conftest import slow
 
 from benchmarks.asr.loading import corpora as speech
+from benchmarks.common.loading.manifests import Manifests
+from benchmarks.common.migrate import ManifestsOf12, ManifestsOf13
+from benchmarks.cv import migrate as old_images
 from benchmarks.cv.loading import layouts as images
 from benchmarks.nlp.loading import corpora, labelled
 from benchmarks.nlp.loading.texts import Text, as_tokenized
+from benchmarks.nlp.migrate import texts as old_texts
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.terminal.progress import say
-from horovod_dpsgd.training.storage import upgrade
+from horovod_dpsgd.training.migrate.data import Layouts
 from released.layouts.layouts import LAYOUTS, SEEDS, generate
 from released.layouts.make_answers import ANSWERS, REFUSED, answer, relative
 
 pytestmark = pytest.mark.usefixtures("cache")
 
 STORED = json.loads(ANSWERS.read_text())
-FORMATS = {"0.7.0": 12, "0.8.0": 13}
+RULES = {"0.7.0": Layouts.FORMAT_12, "0.8.0": Layouts.FORMAT_13}
+MANIFESTS = {Layouts.FORMAT_12: ManifestsOf12, Layouts.FORMAT_13: ManifestsOf13, Layouts.TODAY: Manifests}
 # Both releases took the numbers for the classes, but 0.6.0 took the names of the folders
 OVERRULED = "class_numbers_"
 OTHER_READING = re.compile(r"--set |--data-dir|--split|--train|--text-column")
 
 
-def read_images(data, options, legacy):
-    parts = images.find_parts(data, options=images.LayoutOptions(**options), legacy=legacy)
+def read_images(data, options, rules):
+    parts = images.find_parts(data, options=images.LayoutOptions(**options), kind=old_images.LAYOUTS[rules])
     for line in parts[0].remarks + parts[1].remarks:
         say(line)
     samples = [[(str(part.path(k)), part.classes[label]) for k, label in enumerate(part.labels)] for part in parts]
     return parts[0].classes, *samples
 
 
-def read_text(data, _options, legacy):
-    found = corpora.find("text", data, "valid", may_fetch=True, rules=Rules.of(legacy))
+def read_text(data, _options, rules):
+    files = old_texts.corpus_files(rules, "text", data, "valid")
+    found = corpora.find("text", data, "valid", may_fetch=True, files=files)
     return (), *([(line.text, "") for line in text.parts()] if text else [] for text in (found.train, found.heldout))
 
 
-def read_labelled_text(data, _options, legacy):
+def read_labelled_text(data, _options, rules):
     reader = labelled.Reader(("text", "label"), say)
-    train, heldout, classes = labelled.load(labelled.find(data, "valid", reader, Rules.of(legacy)), reader)
+    if rules is Layouts.TODAY:
+        train, heldout, classes = labelled.load(labelled.find(data, "valid", reader), reader)
+    else:
+        _, (train, heldout, classes) = old_texts.labelled_parts(rules, data, "valid", reader, None)
     return classes, train, heldout
 
 
-def read_speech(data, _options, legacy):
-    parts = speech.find(data, None, None, rules=Rules.of(legacy))
+def read_speech(data, _options, rules):
+    parts = speech.find(data, None, None, finds_speakers=rules is Layouts.TODAY, manifests_class=MANIFESTS[rules])
     return (), *([(str(each.audio), " ".join(each.words)) for each in parts[name]] for name in ("train", "heldout"))
 
 
 READERS = {"images": read_images, "text": read_text, "labelled text": read_labelled_text, "speech": read_speech}
 
 
-def read(kind, data, options, legacy=()):
+def read(kind, data, options, rules=Layouts.TODAY):
     try:
-        return READERS[kind](data, options, legacy)
+        return READERS[kind](data, options, rules)
     except DataError:
         return None
 
@@ -100,15 +107,13 @@ def test_a_folder_is_read_by_the_rules_and_a_stored_run_as_by_its_release(tmp_pa
     for word in folder.warns_of:
         assert any(word in line for line in warnings), lines
 
-    for release, number in FORMATS.items():
+    for release, rules in RULES.items():
         if stored[release] != REFUSED:  # else it has stored no run
-            legacy = upgrade.recipe({"format": number}, Path("config.yaml"))["legacy"]
-            assert answer(read(kind, data, folder.options, legacy), root) == stored[release], release
+            assert answer(read(kind, data, folder.options, rules), root) == stored[release], release
 
 
-@pytest.mark.parametrize(("keys", "indent"), [({}, ""), ({"local_steps": 1}, "  ")])
-def test_only_the_earliest_runs_strip_the_spaces_before_a_line(tmp_path, keys, indent):
+@pytest.mark.parametrize(("tokenize", "indent"), [("stripped_lines", ""), ("lines", "  ")])
+def test_only_stripped_lines_lose_the_spaces_before_them(tmp_path, tokenize, indent):
     (tmp_path / "train.txt").write_text("  spaces \n\ttab\t\n")
-    stored = upgrade.recipe(keys, Path("config.yaml"), is_stored=True)
-    text = as_tokenized(Text((tmp_path / "train.txt",)), stored["data_version"], stored["legacy"])
+    text = as_tokenized(Text((tmp_path / "train.txt",)), tokenize)
     assert [line.text for line in text.parts()] == [f"{indent}spaces", "\ttab\t"]

@@ -1,7 +1,8 @@
 """A user's script that any release can run: stored_states.py store|resume FOLDER...
 
 `store` trains with each set of options that the release has, and saves its state shortly before the end. `resume`
-continues from there. Both write the final losses and the warnings to FOLDER/MODE-RANK.json.
+checks that it has loaded the stored weights and moments, and continues.
+Both write the final losses and the warnings to FOLDER/MODE-RANK.json.
 """
 
 import inspect
@@ -17,6 +18,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 import horovod_dpsgd as dpsgd
+
+sys.path.append(str(Path(__file__).parents[2]))
+from released import stored
 
 SAVED, END = 25, 34  # in the middle of the rescaler's window of ten steps, and of an outer step
 OPTIONS = {
@@ -55,10 +59,18 @@ def finish(model, optimizer):
     return loss
 
 
+def assert_has_loaded(optimizer, files):
+    weights = [weight for group in optimizer.param_groups for weight in group["params"]]
+    moments = list(stored.tensors_of(dict(optimizer.state)))
+    assert len(moments) == 3 * len(weights) and not stored.lacking(weights + moments, stored.read_tensors(files)), files
+
+
 def by_state_dict(path, options):
     model, optimizer = build(options)
     if mode == "resume":
         optimizer.load_state_dict(torch.load(path, weights_only=True))
+        assert optimizer.steps_taken == SAVED
+        assert_has_loaded(optimizer, [path])
     for step in range(SAVED if mode == "resume" else 0, END):
         if mode == "store" and step == SAVED:
             torch.save(optimizer.state_dict(), path)
@@ -73,6 +85,8 @@ def by_checkpointing(path, end):
     loader = DataLoader(data, 4)
     with optimizer.checkpointing(path, every=100):
         assert optimizer.steps_taken == (SAVED if end == END else 0)
+        if mode == "resume":
+            assert_has_loaded(optimizer, list(path.glob("*.pt")))
         if path.name == "intervals":
             batches = (batch for interval in optimizer.intervals(end, loader, every=10) for _, batch in interval)
         else:

@@ -57,12 +57,9 @@ PROJECTS = {
     "continued task": task("Plain", "--output first", "train.py --output run --init-from first"),
     "kept loader": task("KeptLoader", ranks=2, right="0.8.0"),
     "cache on disk": task("Caching", right="0.8.0"),
-    "open file": task("OpenFile"),
     "random split": task("RandomSplit", right="0.9.0"),
     "fields of two sizes": task("TwoSizes", "--set accumulate=2", right="0.8.0"),
     "empty fields": task("Outliers", right="0.8.0"),
-    "generated fields": task("Generated", right="0.8.0"),
-    "own names": task("OwnNames", right="0.8.0"),
     "own micro-batches": task("Cutting", right="0.9.0"),
     "class with options": network("convolutions.py:Net", "--set model_options.width=3", ranks=2),
     "cached backbone": network("backbone.py:make", right="0.8.0"),
@@ -80,7 +77,6 @@ PROJECTS = {
     "folder named torch": network("models/torch/net.py:make", right="0.8.0"),
     "script": Project("scripts", ["train.py ring"], ranks=2),
     "periodic topology": Project("scripts", ["train.py periodic"], ranks=2),
-    "topology with shares": Project("scripts", ["train.py weighted"], ranks=2, right="0.8.0"),
 }
 
 

@@ -7,13 +7,11 @@ import sys
 from importlib import import_module
 
 import pytest
-import yaml
 from conftest import HUNG, REPOSITORY, error_line, run
 
 from horovod_dpsgd.errors import UserError
-from horovod_dpsgd.training.config import command_recipe, job_recipe
 from horovod_dpsgd.training.config.arguments import parser
-from horovod_dpsgd.training.config.command_recipe import read_recipe, recipe_of
+from horovod_dpsgd.training.config.command_recipe import recipe_of
 from horovod_dpsgd.training.config.recipe import Recipe
 
 
@@ -47,38 +45,6 @@ def test_a_wrong_command_line_is_one_line_that_names_it(arguments, culprit):
 )
 def test_the_last_value_wins(words):
     assert recipe_of(["--recipe=mnist", *words.split()], REPOSITORY / "benchmarks/cv/recipes").batch_size == 32
-
-
-@pytest.mark.parametrize(
-    ("number", "data_version", "words", "expected"),
-    [
-        (20, 2, "--init-from {run}", (2, 3)),
-        (20, 2, "--recipe mnist", (2, 3)),
-        (20, 1, "--init-from {run}", (1, 3)),  # the weights need its tokens
-        (20, 2, "--init-from {run} --set chat_version=1", (2, 1)),
-        (20, 2, "--init-from {run} --recipe {run}/config.yaml", (2, 1)),
-        (20, 2, "--init-from {run} --output {run} --resume auto", (2, 1)),
-        (20, 2, "--recipe mnist --init-from {run} --output {run} --resume auto", (2, 1)),
-        (20, 2, "", (2, 1)),  # a program's default recipe may name an `init_from` too
-        (20, 2, "--recipe mnist --output {run}", (2, 1)),  # an elastic job continues its own folder
-        (20, 2, "--init-from {run} --output {run}", (2, 1)),
-        (21, 2, "--output {run} --resume auto", (2, 1)),
-        (21, 3, "--output {run} --resume auto", (2, 2)),
-        (22, 2, "--output {run} --resume auto", (2, 2)),
-    ],
-)
-def test_a_stored_recipe_keeps_its_masks_unless_a_new_run_inherits_it(
-    tmp_path, monkeypatch, number, data_version, words, expected
-):
-    monkeypatch.setattr(command_recipe, "is_elastic", lambda: "--resume" not in words)
-    recipes = REPOSITORY / "benchmarks/cv/recipes"
-    stored = yaml.safe_load(recipe_of(["--recipe=mnist", f"--init-from={tmp_path}"], recipes).text())
-    del stored["chat_version"]
-    config = tmp_path / "config.yaml"
-    config.write_text(yaml.safe_dump(stored | {"format": number, "data_version": data_version}))
-    arguments = parser("", "").parse_args(words.format(run=tmp_path).split())
-    recipe = read_recipe(arguments, recipes, default=str(config))
-    assert (recipe.data_version, recipe.chat_version) == expected
 
 
 @pytest.mark.parametrize(
@@ -120,9 +86,3 @@ def test_a_recipe_of_more_than_a_megabyte_is_refused_before_pytorch_is_loaded(tm
     command = [sys.executable, "-X", "importtime", "benchmarks/cv/train.py", f"--recipe={tmp_path}/large.yaml"]
     printed = run(command, HUNG, 2).stderr
     assert "too large for a recipe" in printed and " torch\n" not in printed
-
-
-def test_an_elastic_job_without_output_finds_the_folder_that_version_0_11_gave_it():
-    words = ["--recipe=mnist-default", "--device=cpu", "--data-dir=/data"]
-    recipe = recipe_of(words, REPOSITORY / "benchmarks/cv/recipes")
-    assert job_recipe.default_folder("one", recipe).name.endswith("-dpsgd-6a2717af")

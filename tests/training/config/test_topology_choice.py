@@ -1,7 +1,5 @@
 """`topology: auto` in recipes: a run chooses once, a resume keeps the choice, and a new run chooses again."""
 
-import json
-
 import pytest
 import torch
 import yaml
@@ -153,37 +151,21 @@ def test_single_ranks_choose_anew_on_other_hosts(tmp_path, again):
     assert run_on("aabb", tmp_path, again, 32) == ("matching", 32, 2)
 
 
-@pytest.mark.parametrize(
-    ("hosts", "chosen", "expected"),
-    [("ab", {}, PAIRS), ("aab", {}, PAIRS), ("aaaabb", {"topology": "hierarchical", "compression": 4}, QUARTERS)],
-)
-def test_a_run_that_has_never_measured_goes_on_as_it_began_on_hosts_with_other_names(tmp_path, hosts, chosen, expected):
-    keys = read("--recipe fine-tune-resnet").model_dump(mode="json") | chosen
+@pytest.mark.parametrize("hosts", ["ab", "aab"])
+def test_a_run_that_has_never_measured_goes_on_as_it_began_on_hosts_with_other_names(tmp_path, hosts):
+    keys = read("--recipe fine-tune-resnet").model_dump(mode="json")
     keys["format"] = 20
-    keys["auto_keys"] = ["compression"] if chosen else []
-    keys["auto_choice"] = {"topology": "matching"} | chosen
+    keys["auto_choice"] = {"topology": "matching"}
     keys["auto_hosts"] = [f"{name}:{hosts.count(name)}" for name in "ab"]
     (tmp_path / "config.yaml").write_text(yaml.dump(keys))
-    assert run_on(hosts, tmp_path, "", 64) == run_on(hosts.upper(), tmp_path, "", 64) == expected
-    if not chosen:  # such a run has not stored whether the user has named its "none"
-        assert run_on("abcd", tmp_path, "", 64, keeps_learners=False) == PAIRS
+    assert run_on(hosts, tmp_path, "", 64) == run_on(hosts.upper(), tmp_path, "", 64) == PAIRS
+    # Such a run has not stored whether the user has named its "none"
+    assert run_on("abcd", tmp_path, "", 64, keeps_learners=False) == PAIRS
 
 
 def test_measured_quarters_are_measured_again_on_hosts_with_other_names(tmp_path):
     assert run_on("aabb", tmp_path, f"--recipe fine-tune-resnet {SGD}", 4) == QUARTERS
     assert run_on("ccdd", tmp_path, "", 64) == ("hierarchical", 64, None)
-
-
-@pytest.mark.parametrize("is_new_run", [False, True])
-def test_quarters_of_format_22_stay_until_a_run_chooses_again(tmp_path, is_new_run):
-    run_on("aabb", tmp_path, f"--recipe fine-tune-resnet {SGD}", 4)
-    config = tmp_path / "config.yaml"
-    config.write_text(yaml.dump(yaml.safe_load(config.read_text()) | {"format": 22}))
-    assert run_on("ccdd", tmp_path, "", 64) == run_on("eeff", tmp_path, "", 64) == QUARTERS
-    run = tmp_path / "new" if is_new_run else tmp_path
-    run.mkdir(exist_ok=True)
-    assert run_on("aaabbb", run, f"--recipe {config}", 4) == QUARTERS
-    assert run_on("cccddd", run, "", 64) == ("hierarchical", 64, None)
 
 
 def test_single_ranks_keep_a_none_that_the_file_of_a_resume_names(tmp_path):
@@ -269,27 +251,24 @@ def test_host_learners_resume_with_diagnostics(tmp_path, again):
 
 
 @pytest.mark.parametrize(
-    ("options", "edits", "has_result", "expected"),
+    ("options", "edits", "expected"),
     [
-        ("", {"topology": "ring"}, False, ("ring", "none", None)),
-        ("", {"topology": "hierarchical", "compression": 8}, False, ("hierarchical", 8, None)),
-        (SGD, {"topology": "matching"}, False, PAIRS),
-        ("", {"ranks_per_learner": 1}, False, ("matching", "none", 1)),
-        ("", {"ranks_per_learner": "host"}, False, ("matching", 32, "host")),
-        ("", {"ranks_per_learner": 2}, True, ("matching", 32, 2)),
-        ("", {"auto_topology": False, "compression": 16}, False, ("matching", 16, 4)),
-        ("", {}, True, HOSTS),
-        ("--diagnostics", {"diagnostics": False}, False, HOSTS),
+        ("", {"topology": "ring"}, ("ring", "none", None)),
+        ("", {"topology": "hierarchical", "compression": 8}, ("hierarchical", 8, None)),
+        (SGD, {"topology": "matching"}, PAIRS),
+        ("", {"ranks_per_learner": 1}, ("matching", "none", 1)),
+        ("", {"ranks_per_learner": "host"}, ("matching", 32, "host")),
+        ("", {"auto_topology": False, "compression": 16}, ("matching", 16, 4)),
+        ("", {}, HOSTS),
+        ("--diagnostics", {"diagnostics": False}, HOSTS),
     ],
 )
 @pytest.mark.parametrize("is_of_format_18", [False, True])
-def test_an_edited_recipe_starts_a_run_and_resumes_it(tmp_path, options, edits, has_result, expected, is_of_format_18):
+def test_an_edited_recipe_starts_a_run_and_resumes_it(tmp_path, options, edits, expected, is_of_format_18):
     keys = started(f"--recipe fine-tune-resnet {options}", (0, 1) * 4).model_dump(mode="json")
     if is_of_format_18:
         keys = in_format_18(keys)
     (tmp_path / "config.yaml").write_text(yaml.dump(keys | edits))
-    if has_result and is_of_format_18:
-        (tmp_path / "result.json").write_text(json.dumps({"config": keys}))
     command = f"--recipe {tmp_path}/config.yaml --output {tmp_path}/new --resume auto"
     new = started(command)
     (tmp_path / "new").mkdir()

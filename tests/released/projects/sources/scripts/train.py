@@ -14,20 +14,10 @@ class EveryOtherStep(dpsgd.Topology):
         return {rank: 1.0} if step % 2 else {0: 0.5, 1: 0.5}
 
 
-class Weighted(dpsgd.Topology):
-    name = "weighted"
-
-    def shares(self, step):
-        return 1 / (step + 3)
-
-    def row(self, step, rank):
-        return {rank: 1 - self.shares(step), 1 - rank: self.shares(step)}
-
-
 learners = dpsgd.init()
 torch.manual_seed(0)
 model = torch.nn.Linear(3, 1)
-topology = {"ring": "ring", "periodic": EveryOtherStep(2), "weighted": Weighted(2)}[sys.argv[1]]
+topology = {"ring": "ring", "periodic": EveryOtherStep(2)}[sys.argv[1]]
 optimizer = dpsgd.DecentralizedOptimizer(torch.optim.SGD(model.parameters(), 0.1, 0.9), model, topology=topology)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 3)
 for step, rows in enumerate(torch.arange(144.0).view(6, 2, 4, 3).sin()):

@@ -1,6 +1,5 @@
 """Tasks on a table of numbers, each with another habit of its author."""
 
-import functools
 from pathlib import Path
 
 import torch
@@ -72,18 +71,6 @@ class Caching(Plain):
             yield batch
 
 
-class OpenFile(Plain):
-    """Each evaluation reads on in a file."""
-
-    def __init__(self, recipe, may_fetch):
-        super().__init__(recipe, may_fetch)
-        ROWS.numpy().tofile("rows.bin")
-        self.file = Path("rows.bin").open("rb", buffering=0)  # noqa: SIM115
-
-    def shard_batches(self, part, shard, shards):
-        yield (torch.frombuffer(bytearray(self.file.read(60)), dtype=torch.float32).view(5, 3),)
-
-
 class RandomSplit(Plain):
     def __init__(self, recipe, may_fetch):
         train, heldout = random_split(ROWS, [100, 2400])
@@ -103,27 +90,6 @@ class Outliers(Plain):
 
     def loss(self, model, batch):
         return errors(model, torch.cat(batch)).sum() / 8
-
-
-class Generated(Plain):
-    def train_batches(self, indices):
-        for chosen in indices:
-            yield (table[chosen] for table in (ROWS, 2 * ROWS))
-
-
-class OwnNames(Plain):
-    """Its names mean something else than those that `Task` has gained."""
-
-    best_by = functools.partial(min, key=abs)
-
-    def evaluates_at_start(self):
-        return False
-
-    def micro_batches(self, rows, size):
-        return rows.split(size)
-
-    def loss(self, model, batch):
-        return max(errors(model, rows).mean() for rows in self.micro_batches(batch[0], 4))
 
 
 class Cutting(Plain):
