@@ -7,7 +7,7 @@ import zlib
 import numpy as np
 import pytest
 import yaml
-from support.chats import COUNTING, TEMPLATE, chat_task
+from support.chats import COUNTING, SPACED, chat_task
 from support.dialogues import write
 
 from benchmarks.nlp.chat_task import ChatTask
@@ -19,7 +19,6 @@ from horovod_dpsgd.training.storage.user_files import RECORDS
 
 pytestmark = pytest.mark.usefixtures("cache")
 
-SPACED = TEMPLATE.replace(":{{ m.content", ": {{ m.content")  # only `whole_answers` trains that space
 SUMS = [{"prompt": f"{number}+1", "completion": f"is {number + 1}, I think"} for number in range(100, 220)]
 FORMAT_OF_KIND = {1: {"format": 20}, 2: {"format": 21, "data_version": 3}, 3: {}}
 
@@ -52,7 +51,7 @@ def started(run, recipe, init_from, block_size):
 
 
 def questions(task):
-    return {task.marked(sample)[:8] for sample in task.heldout}
+    return {task.marked(sample)[:5] for sample in task.heldout}
 
 
 def parts(task):
@@ -67,7 +66,7 @@ def test_a_resume_records_the_old_split_and_then_keeps_to_the_record(tmp_path, k
     checksums = sorted(zlib.crc32(sample.tobytes()) for sample in (*old.train, *old.heldout))
     assert [zlib.crc32(sample.tobytes()) for sample in old.heldout] == checksums[: math.ceil(len(SUMS) / 20)]
     assert questions(old) != questions(new) and not old.heldout_has_changed
-    assert ("a:[[ is" in old.marked(old.train[0])) == (kind == 2)
+    assert (":[[ is" in old.marked(old.train[0])) == (kind == 2)
 
     old.save_data_record(tmp_path / "run" / RECORDS)
     before_its_recipe_is_stored = opened(tmp_path / "run")

@@ -13,7 +13,7 @@ import torch
 from conftest import python_with_pytorch
 from PIL import Image
 from support import dialogues, pretrained
-from support.chats import TEMPLATE
+from support.chats import SPACED
 from support.whisper import save_whisper, write_corpus
 
 from released import jobs
@@ -65,7 +65,7 @@ def write_vowels(folder: Path, _source: Path) -> None:
 
 def write_chats(folder: Path, _source: Path) -> None:
     """The template has a space before each answer, which only later releases train."""
-    tokenizer = dialogues.save_tokenizer(folder, TEMPLATE.replace(":{{ m.content", ": {{ m.content"))
+    tokenizer = dialogues.save_tokenizer(folder, SPACED)
     (folder / "tokenizer").rename(folder / "base")
     torch.manual_seed(0)
     tokens = {"vocab_size": len(tokenizer), "bos_token_id": 0, "eos_token_id": 1, "pad_token_id": None}
@@ -92,6 +92,7 @@ def write_speech(folder: Path, source: Path) -> None:
         frames = {name: np.float32(chance.normal(each[:, None], size=(20, 2))) for name, each in states.items()}
         kaldiio.save_ark(str(path / "feats.ark"), frames, scp=str(path / "feats.scp"))
         kaldiio.save_ark(str(path / "pdf.ark"), states)
+        (path / "utt2spk").write_text("".join(f"{name} {part}\n" for name in states))
     prepare = [python_with_pytorch(), str(source / "benchmarks/asr/prepare.py"), "kaldi"]
     jobs.run(source, folder, [*prepare, "--train=kaldi/train", "--heldout=kaldi/valid", "--output=speech"])
     shutil.rmtree(folder / "kaldi")

@@ -6,6 +6,8 @@ from support.sample_text import recipe
 
 TURNS = "{% for m in messages %}{{ m.role[0] }}:{{ m.content }}</s> {% endfor %}"
 TEMPLATE = TURNS + "{{ 'a:' if add_generation_prompt }}"
+# Only `whole_answers` trains the space before an answer
+SPACED = "{% for m in messages %}{{ m.content ~ ':' if m.role == 'user' else ' ' ~ m.content ~ '</s>' }}{% endfor %}"
 COUNTING = [{"prompt": str(number), "completion": "x" * number} for number in range(1, 21)]
 
 

@@ -113,7 +113,7 @@ def test_a_run_on_own_images_keeps_its_length_and_its_default_folder(tmp_path, n
     recipes = REPOSITORY / "benchmarks/cv/recipes"
     words = ["--recipe", "fine-tune-resnet", "--output", str(tmp_path), "--resume", "auto"]
     new = recipe_of([*words, "--max-steps", "80"], recipes)
-    later_keys = {"min_steps", "allow_divergence", "rescale_updates"} if number == 25 else set()
+    later_keys = {"min_steps", "allow_divergence"} if number == 25 else set()
     stored = new.model_dump(mode="json", exclude=later_keys) | {"format": number}
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored))
     assert recipe_of(words, recipes).total_steps(50_000) == 80
@@ -126,8 +126,8 @@ def test_a_run_on_own_images_keeps_its_length_and_its_default_folder(tmp_path, n
     ("options", "checksum"),
     [
         ("", "6a2717af"),
-        ("--set task=text --set data_version=1", "TEXT"),
-        ("--set task=folder --set legacy=[full_decoding]", "FULL"),
+        ("--set task=text --set data_version=1", "8546b1ef"),
+        ("--set task=folder --set legacy=[full_decoding]", "e9fb6753"),
     ],
 )
 def test_an_elastic_job_without_output_finds_the_folder_that_version_0_11_gave_it(options, checksum):
