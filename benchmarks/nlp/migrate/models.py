@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from benchmarks.common.pretrained import read
+from benchmarks.common.pretrained import read, saved_config
 from benchmarks.nlp.models import hugging_face
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ def stored_config(name: str, folder: Path, vocabulary: int) -> PretrainedConfig 
     """
     if not (folder / "config.json").exists():
         return None
-    saved = hugging_face.saved_config(folder)
+    saved = saved_config(folder)
     base = read("AutoConfig", name, may_fetch=False)
     if hugging_face.language_part(saved) is not saved:
         return saved
