@@ -134,7 +134,8 @@ def test_saving_memory_leaves_the_gradients_as_they_are(tmp_path, monkeypatch, m
     sizes = {"hidden_size": 8, "intermediate_size": 8, "num_attention_heads": 2, "num_key_value_heads": 2}
     config = transformers.AutoConfig.for_model(model_type, num_hidden_layers=1, **sizes, **options)
     config.save_pretrained(tmp_path / "m")
-    made, model = chat_task(tmp_path, COUNTING), models.find(f"hf:{tmp_path}/m", 258, 64, {})()
+    made = chat_task(tmp_path, COUNTING, equal_token_weights=False)  # as transformers weighs them
+    model = models.find(f"hf:{tmp_path}/m", 258, 64, {})()
     saving = models.find(f"hf:{tmp_path}/m", 258, 64, {"activation_checkpointing": True})()
     saving.load_state_dict(model.state_dict())
     logits, passes = [], []

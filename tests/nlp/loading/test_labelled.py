@@ -11,11 +11,13 @@ from support.labelled_texts import ROWS, TOKENS, as_csv
 from benchmarks.nlp.encoder_task import DataOptions
 from benchmarks.nlp.labelled_task import find_files, new_parts
 from benchmarks.nlp.loading import labelled
+from benchmarks.nlp.migrate import texts as migrate
 from benchmarks.nlp.tasks import classification
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.migrate.data import Layouts
 from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_folder import RECORDS
 
@@ -115,7 +117,9 @@ def test_copies_of_held_out_texts_are_not_trained_on(tmp_path):
     rows = days("calm", "gale")
     files = {"train.csv": as_csv(rows), "dev.csv": as_csv([rows[0], ("Day  1", "calm"), ("night", "gale")])}
     assert parts_of_run(tmp_path, files)[0] == rows[2:]
-    assert parts_of_run(tmp_path, files, ["leaky_splits"])[0] == rows
+    reader = labelled.Reader(("text", "label"), print)
+    _, (of_old_run, _, _) = migrate.labelled_parts(Layouts.FORMAT_25, tmp_path, "valid", reader, None)
+    assert of_old_run == rows
     line = error_line(DataError, parts_of_run, tmp_path, {"dev.csv": as_csv(rows[::2])})
     assert "all training texts of calm are copies" in line
 
