@@ -8,7 +8,7 @@ from typing import Any
 
 from horovod_dpsgd import mixing
 from horovod_dpsgd.algorithms import ALGORITHMS
-from horovod_dpsgd.report.runs import INDIFFERENT, Run, by_settings, grouped, with_distinct_data
+from horovod_dpsgd.report.runs import UNCOMPARED, Run, by_settings, grouped, with_distinct_data
 
 # Keys that belong to the algorithm. Runs that differ in any other key that shapes a result have different conditions.
 METHOD = (
@@ -116,7 +116,7 @@ class Comparison:
     def condition_keys(self) -> list[str]:
         """The fewest keys that tell the conditions apart, chosen one by one. Task and model come first, and the rate
         last, since it often follows from the batch."""
-        candidates = [key for key in self.differing if key not in METHOD and key not in INDIFFERENT]
+        candidates = [key for key in self.differing if key not in METHOD and key not in UNCOMPARED]
         if "learners" in candidates and len({run.ranks for run in self.runs}) == 1:
             candidates.remove("learners")  # how the same ranks form learners belongs to the method
         chosen: list[str] = []

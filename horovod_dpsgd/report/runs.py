@@ -21,7 +21,7 @@ from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_log import INTERRUPTED, METRICS, RESULT, whole_lines
 
 # Keys of a recipe that do not tell two settings apart: runs that differ only in these share a row.
-INDIFFERENT = WATCHING | {
+UNCOMPARED = WATCHING | {
     "seed", "seed_task", "data_dir", "device", "stall_timeout", "format", "fast_kernels", "auto_accumulate",
     "min_rank_batch", "enough_steps", "auto_topology", "auto_keys", "auto_choice", "auto_hosts",
 }  # fmt: skip
@@ -120,7 +120,7 @@ class Run:
     @property
     def settings(self) -> tuple[Any, ...]:
         """A key that is equal for runs that differ only in the seed."""
-        config = shaping(self.config, INDIFFERENT)
+        config = shaping(self.config, UNCOMPARED)
         config["topology"] = self.result["topology"]  # a recipe names one even where the algorithm has none
         job = self.result["algo"], self.result["learners"], self.result["data"]
         return (*job, json.dumps(config, sort_keys=True), self.shortfall)

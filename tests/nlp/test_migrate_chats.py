@@ -13,6 +13,7 @@ from support.dialogues import write
 from benchmarks.nlp.chat_task import ChatTask
 from benchmarks.nlp.migrate import chats
 from horovod_dpsgd.training.config import recipe_file
+from horovod_dpsgd.training.startup.task_checks import is_built_in
 from horovod_dpsgd.training.storage import run_folder
 from horovod_dpsgd.training.storage.data_changes import Changes
 from horovod_dpsgd.training.storage.user_files import RECORDS
@@ -65,7 +66,7 @@ def test_a_resume_records_the_old_split_and_then_keeps_to_the_record(tmp_path, k
     old = opened(tmp_path / "run")
     checksums = sorted(zlib.crc32(sample.tobytes()) for sample in (*old.train, *old.heldout))
     assert [zlib.crc32(sample.tobytes()) for sample in old.heldout] == checksums[: math.ceil(len(SUMS) / 20)]
-    assert questions(old) != questions(new) and not old.heldout_has_changed
+    assert questions(old) != questions(new) and not old.heldout_has_changed and is_built_in(old)
     assert (":[[ is" in old.marked(old.train[0])) == (kind == 2)
 
     old.save_data_record(tmp_path / "run" / RECORDS)

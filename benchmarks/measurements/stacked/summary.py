@@ -25,7 +25,7 @@ from matplotlib.figure import Figure
 from benchmarks.paper.tables import draw_runs, name_places
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.report import figures, table
-from horovod_dpsgd.report.runs import INDIFFERENT
+from horovod_dpsgd.report.runs import UNCOMPARED
 from horovod_dpsgd.system import text_files
 from horovod_dpsgd.terminal.command_line import OneLineParser, amount
 
@@ -81,7 +81,7 @@ def _check_same_settings(line: dict[str, Any], before: dict[str, dict[str, Any]]
         before: Their settings by seed, to which this run's are added.
     """
     seed = line["varied"]["seed"]
-    settings = {"learners": line["learners"]} | {k: v for k, v in line["recipe"].items() if k not in INDIFFERENT}
+    settings = {"learners": line["learners"]} | {k: v for k, v in line["recipe"].items() if k not in UNCOMPARED}
     for other in before.values():
         different = [key for key in settings.keys() & other.keys() if settings[key] != other[key]]
         if different:

@@ -19,6 +19,7 @@ BUILT_IN_MODULES = {
     "benchmarks.nlp.chat_task",
     "benchmarks.nlp.labelled_task",
     "benchmarks.nlp.language_task",
+    "benchmarks.nlp.migrate.chats",
     "benchmarks.nlp.passage_task",
 }
 
