@@ -231,7 +231,7 @@ def test_experts_get_the_balancing_loss_of_their_own_forward(tmp_path, model_typ
     base = save_language_model(tmp_path / "base", model_type, num_experts_per_tok=2, **EXPERTS[model_type])
     records = [{"prompt": "a b", "completion": "c d " * (1 + number % 4)} for number in range(24)]
     options = {"router_aux_loss_coef": 0.5, "activation_checkpointing": name == "chat"}
-    task = chat_task(base, records, name, model_options=options)
+    task = task_of(name, base, records, {"block_size": 16, "equal_token_weights": False}, options)
     model = task.make_model().train()
     batch = next(task.train_batches([torch.arange(4)]))
     (micro_batch,) = task.micro_batches(batch, 1)

@@ -68,4 +68,5 @@ def test_a_task_that_a_user_has_put_beside_the_benchmarks_is_not_built_in():
     own = type("Own", (ImageTask,), {"__module__": "benchmarks.cv.mine"})
     assert [is_built_in(object.__new__(kind)) for kind in (ImageTask, own)] == [True, False]
     modules = {".".join(path.with_suffix("").parts[-3:]) for path in REPOSITORY.glob("benchmarks/*/*_task.py")}
-    assert modules - {"benchmarks.nlp.encoder_task"} == BUILT_IN_MODULES  # which has only a base class
+    modules.remove("benchmarks.nlp.encoder_task")  # which has only a base class
+    assert modules | {"benchmarks.nlp.migrate.chats"} == BUILT_IN_MODULES
