@@ -12,11 +12,13 @@ from benchmarks.common.loading import tables
 from benchmarks.nlp.encoder_task import DataOptions
 from benchmarks.nlp.labelled_task import find_files, new_parts
 from benchmarks.nlp.loading import labelled
+from benchmarks.nlp.migrate import texts as migrate
 from benchmarks.nlp.tasks import classification
 from horovod_dpsgd import export
 from horovod_dpsgd.errors import DataError, UserError
 from horovod_dpsgd.training import Recipe
 from horovod_dpsgd.training.loop import Trainer
+from horovod_dpsgd.training.migrate.data import Layouts
 from horovod_dpsgd.training.storage.export import model_folder
 from horovod_dpsgd.training.storage.run_folder import RECORDS
 
@@ -99,13 +101,12 @@ def test_columns_are_selected_by_number_with_or_without_a_header(tmp_path, heade
     assert sorted(train + heldout) == sorted(days("1", "2"))
 
 
-def parts_of_run(folder, files, legacy=(), **options):
+def parts_of_run(folder, files, **options):
     """Writes the files, and returns the training and the held-out samples of a new run."""
     load(folder, files)
-    recipe = Recipe(task="passages", model="bert", lr=1, batch_size=1, epochs=1, legacy=legacy)
     options = DataOptions(**options)
-    found, reader = find_files(folder, recipe, options, None, print)
-    parts, _ = new_parts(found, reader, recipe, options, None)
+    found, reader = find_files(folder, options, None, print)
+    parts, _ = new_parts(found, reader, options, None)
     return parts[:2]
 
 
@@ -115,7 +116,6 @@ def parts_of_run(folder, files, legacy=(), **options):
         ({}, True),
         ({"group_column": "USER_ID"}, True),
         ({"group_column": ""}, False),
-        ({"legacy": ["leaky_splits"]}, False),
     ],
 )
 def test_the_texts_of_a_user_stay_on_one_side(tmp_path, keys, is_grouped):
@@ -137,7 +137,9 @@ def test_copies_of_held_out_texts_are_not_trained_on(tmp_path):
     rows = days("calm", "gale")
     files = {"train.csv": as_csv(rows), "dev.csv": as_csv([rows[0], ("Day  1", "calm"), ("night", "gale")])}
     assert parts_of_run(tmp_path, files)[0] == rows[2:]
-    assert parts_of_run(tmp_path, files, ["leaky_splits"])[0] == rows
+    reader = labelled.Reader(("text", "label"), print)
+    _, (of_old_run, _, _) = migrate.labelled_parts(Layouts.FORMAT_25, tmp_path, "valid", reader, None)
+    assert of_old_run == rows
     line = error_line(DataError, parts_of_run, tmp_path, {"dev.csv": as_csv(rows[::2])})
     assert "all training texts of calm are copies" in line
 
