@@ -58,9 +58,8 @@ nav:
       - Contributing: CONTRIBUTING.md
       - Changelog: CHANGELOG.md
 
-# Other pages outside docs/ are reached by links. Messages of released versions name sharded.md
+# Other pages outside docs/ are reached by links
 not_in_nav: |
-  /docs/sharded.md
   /benchmarks/
   /hostfiles/
   /patches/

@@ -1,10 +1,15 @@
 """Give accelerate's prepared models what DistributedDataParallel (DDP) gives them, over the ranks of one learner.
 
 A model starts from rank 0's weights. Its gradients are averaged and its buffers broadcast in every backward pass,
-whichever optimizer holds it. DDP's buckets do that during `accelerator.backward`. Passes that they cannot take, such as
-those with unused parameters, are averaged when they end.
+whichever optimizer holds it. DDP's buckets do that during `accelerator.backward`. Passes that they cannot take are
+averaged when they end: those with unused parameters, sparse gradients or reentrant checkpointing, and a plain
+`loss.backward()`. Under `torch.compile` the average begins late.
 
-A model that only some ranks prepare, or whose shapes differ between them, stays each rank's own.
+Gradients are each rank's own until the script prepares an optimizer, calls `accelerator.backward`, or calls the wrapper
+in training mode. Without an optimizer, unequal numbers of passes end the averaging.
+
+A model stays each rank's own if only some ranks prepare it, if its shapes differ between them, or if it is prepared
+during asynchronous training. One that is prepared between steps keeps its learner's weights.
 """
 
 import weakref
