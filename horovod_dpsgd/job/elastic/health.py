@@ -10,7 +10,11 @@ weights, `Membership.fall_back` decides whether it may accept its own.
 
 Each learner checks what it sends, so that one check serves every kind of exchange and the mean. Weights that jump may
 be valid, as in a regression on unscaled targets. So a learner whose weights have jumped asks the others how large
-theirs are at the same step, and is broken only if it is far beyond most of them.
+theirs are at the same step, and is broken only if it is far beyond most of them. For a jump, the largest weight must
+grow a hundredfold and exceed 100. Far beyond means a hundred times as large.
+
+If the others already wait in `averaged()` for a learner whose weights are not good, it gets their mean. An outdated
+learner keeps that mean as its own weights.
 """
 
 from __future__ import annotations

@@ -9,7 +9,7 @@ it catches up: it fetches the weights again if they have aged, and then the job'
 updates nor gives weights, so it cannot set the job back or count progress twice, and nobody waits for it.
 
 Everything is fetched by `_fetch`. All ranks of a learner run this code together. What depends on other learners is
-decided inside `Leader.call`.
+decided inside `Leader.call`. A learner can send its state to others only while it is training.
 
 Weights also become outdated if their learner is far behind when a partition ends, and those ahead finish or are lost
 before it has averaged with anyone.
