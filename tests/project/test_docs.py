@@ -15,7 +15,7 @@ from benchmarks.cv.models import MODELS
 from horovod_dpsgd import __version__, console, mixing
 from horovod_dpsgd.training.config.recipe import Legacy, Recipe
 
-FOLDERS = ("docs", "examples", "results", "benchmarks", "hostfiles", "patches")
+FOLDERS = ("docs", "examples", "results", "benchmarks", "hostfiles", "patches", "tests")
 PAGES = [*REPOSITORY.glob("*.md"), *(page for name in FOLDERS for page in (REPOSITORY / name).rglob("*.md"))]
 
 
@@ -25,8 +25,8 @@ def prose(page: Path) -> str:
 
 
 def anchors(page: Path) -> set[str]:
-    """The anchors that GitHub and the site give to the headings, and those that moved sections have left behind."""
-    found = set(re.findall(r'<a id="(.*?)">', prose(page)))
+    """The anchors that GitHub and the site give to the headings."""
+    found = set()
     for heading in re.findall(r"^#+ (.*)", prose(page), re.MULTILINE):
         without_links = re.sub(r"]\(.*?\)", "", heading.lower())
         found.add(re.sub(r"[^\w -]", "", without_links).replace(" ", "-"))
