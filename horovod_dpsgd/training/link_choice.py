@@ -14,7 +14,7 @@ from horovod_dpsgd.training.config.recipe import Recipe
 from horovod_dpsgd.training.run_state import RunState
 from horovod_dpsgd.training.storage.run_log import CONFIG
 
-RISKY_COMPRESSION = 64  # for more than two learners: see results/time-to-loss
+RISKY_COMPRESSION = 64  # for more than two learners: see results/many-hosts
 REVIEWED_STEPS = (10, 100, 1_000, 10_000, 100_000)  # of a job
 FAR_LESS = 4  # times the bytes
 

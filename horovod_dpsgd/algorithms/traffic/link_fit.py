@@ -25,7 +25,7 @@ WHOLE = 1.0  # no compression
 # At 7 the message of any codec holds all weights. Beyond 256, too many steps are lost
 LADDER = (7.0, 16.0, 32.0, 64.0, 128.0, 256.0)
 LATENCY_SHARE = 1 / 4  # a message that adds less than this to the latency is not worth compressing further
-STEPS_PER_DOUBLING = 1.1  # twice the compression takes about so many times the steps (results/time-to-loss)
+STEPS_PER_DOUBLING = 1.1  # twice the compression takes about so many times the steps (results/many-hosts)
 
 TIMED = 10  # exchanges in a row
 TIMED_EVERY = 100  # exchanges
