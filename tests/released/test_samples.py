@@ -39,6 +39,7 @@ ONLY_IN_SOAK = (
     "0.10.0-ed2a",
     "0.12.0-c152",
     "0.12.0-ef1d",
+    "0.13.0-10a5",
 )
 # These take long, so without --soak only the first release that had them stands for the later ones
 FIRST_RELEASE = {"asr-whisper": "0.9.0", "nlp-sharded": "0.10.0"}
