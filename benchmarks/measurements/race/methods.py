@@ -51,7 +51,7 @@ def by_horovod(_: Run, model: nn.Module, adamw: Optimizer) -> Iterator[Training]
 
 @contextmanager
 def by_ddp(_: Run, model: nn.Module, adamw: Optimizer) -> Iterator[Training]:
-    module = nn.parallel.DistributedDataParallel(model, init_sync=False, broadcast_buffers=False)
+    module = nn.parallel.DistributedDataParallel(model, init_sync=False, forward_sync_buffers=False)
     module.register_comm_hook(None, fp16_compress_hook)
     yield module, adamw
 
@@ -60,7 +60,7 @@ def by_ddp(_: Run, model: nn.Module, adamw: Optimizer) -> Iterator[Training]:
 def by_powersgd(run: Run, model: nn.Module, adamw: Optimizer) -> Iterator[Training]:
     # The hook starts all-reduces in callbacks. With several buckets, gloo's ranks could start them in different orders
     module = nn.parallel.DistributedDataParallel(
-        model, init_sync=False, broadcast_buffers=False, bucket_cap_mb=ONE_BUCKET_MB
+        model, init_sync=False, forward_sync_buffers=False, bucket_cap_mb=ONE_BUCKET_MB
     )
     module.register_comm_hook(PowerSGDState(None, run.option, UNCOMPRESSED_STEPS), _fp16_then_powersgd)
     yield module, adamw

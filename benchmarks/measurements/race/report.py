@@ -22,14 +22,16 @@ Models = Mapping[str, Results]  # by title
 
 def write(models: Models, output: Path) -> str:
     """Draw the figure, and return the tables. They also replace the marked parts of the folder's README.md."""
+    counted = {title: results for title, results in models.items() if results.counted}
+    raced = {title: results for title, results in counted.items() if _has_own_time(results)}
     parts = {
-        "times": "\n\n".join(_times(title, results) for title, results in models.items()),
-        "steps": "\n\n".join(_steps(title, results) for title, results in models.items()),
+        "times": "\n\n".join(_times(title, results) for title, results in raced.items()),
+        "steps": "\n\n".join(_steps(title, results) for title, results in counted.items()),
         "parts": "\n\n".join(_parts(title, results) for title, results in models.items()),
         "whole runs": _whole_runs(models),
     }
-    if any(results.fastest(link, "dpsgd") for results in models.values() for link in plan.LINKS):
-        _draw(models, output / FIGURE)
+    if raced:
+        _draw(raced, output / FIGURE)
         parts["times"] = f"![The seconds to SSGD's held-out loss, by method and link]({FIGURE})\n\n{parts['times']}"
 
     path = output / "README.md"
@@ -38,6 +40,10 @@ def write(models: Models, output: Path) -> str:
     output.mkdir(parents=True, exist_ok=True)
     path.write_text(page)
     return "\n\n".join(parts.values())
+
+
+def _has_own_time(results: Results) -> bool:
+    return any(results.fastest(link, "dpsgd") for link in plan.LINKS)
 
 
 def ratios(results: Results, link: int, *peers: str) -> list[float] | None:
@@ -129,7 +135,7 @@ def _sources(lines: Iterable[Row]) -> str:
 
 def _draw(models: Models, path: Path) -> None:
     """Draw each method's median time, and the range of the seeds around it."""
-    figure, grid = figures.panels(len(models), (4.2, 3.6))
+    figure, grid = figures.panels(len(models), (4.2, 3.6), one=(7.0, 3.8))
     for axes, (title, results) in zip(grid, models.items(), strict=True):
         for (method, name), style in zip(plan.NAMES.items(), figures.STYLES.values(), strict=False):
             parts = {link: results.fastest(link, method) for link in plan.LINKS}
