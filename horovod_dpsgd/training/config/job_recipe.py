@@ -64,8 +64,7 @@ def default_folder(job: str, recipe: Recipe, adopted: Recipe | None = None) -> P
         changes = _changes(dict(recipe), dict(adopted))
         recipe = recipe.model_copy(update={key: changes[key] for key in ADOPTED if key in changes})
     named = recipe.model_fields_set - ({"topology"} if recipe.has_default_topology else set())
-    checksum = job_folder.checksum(job, recipe.model_dump(mode="json"), named)
-    return Path("runs", f"{recipe.task}-{recipe.algo}-{checksum:x}")
+    return job_folder.find(job, recipe.model_dump(mode="json"), named)
 
 
 @cache

@@ -136,6 +136,32 @@ def test_an_elastic_job_without_output_finds_the_folder_that_version_0_11_gave_i
     assert job_recipe.default_folder("one", recipe).name.endswith(f"-dpsgd-{checksum}")
 
 
+@pytest.mark.parametrize(
+    ("options", "legacy", "name"),  # the names are those of version 0.13
+    [
+        ("", "[unseeded_task]", "mnist-dpsgd-85cca6cc"),  # as --init-from has passed it on
+        ("task=folder legacy={}", "[unrecorded_splits,full_decoding]", "folder-dpsgd-8ab59f83"),
+        ("task=text data_version=1 legacy={}", "[stripped_lines]", "text-dpsgd-1c225789"),
+        ("task=chat model=hf:base model_options.lora_rank=2 legacy={}", "[frozen_embeddings]", "chat-dpsgd-5cfe6378"),
+    ],
+)
+def test_an_elastic_job_on_old_rules_keeps_its_default_folder(tmp_path, monkeypatch, options, legacy, name):
+    monkeypatch.chdir(tmp_path)
+    settings = [f"--set={option}" for option in options.format(legacy).split()]
+    words = ["--recipe=mnist-default", "--device=cpu", "--data-dir=/data", *settings]
+    recipe = recipe_of(words, REPOSITORY / "benchmarks/cv/recipes")
+    run = tmp_path / "runs" / name
+    damaged = run.with_name(f"{name[:-8]}0")
+    for folder, text in ((run, f"format: 25\nlegacy: {legacy}"), (damaged, "legacy: [")):
+        folder.mkdir(parents=True)
+        (folder / "config.yaml").write_text(text)
+
+    assert not job_recipe.default_folder("another", recipe).exists()
+    assert job_recipe.default_folder("one", recipe).samefile(run)
+    (run / "config.yaml").write_text("format: 27")  # as a resume leaves it
+    assert job_recipe.default_folder("one", recipe).samefile(run)
+
+
 def test_a_run_of_whisper_keeps_its_batch(tmp_path):
     recipes = REPOSITORY / "benchmarks/asr/recipes"
     words = ["--recipe", "fine-tune-whisper", "--output", str(tmp_path), "--resume", "auto"]
