@@ -25,10 +25,14 @@ def open_task(recipe: Recipe, may_fetch: bool = True, scored: Tokens | None = No
     """Return the task of a run, which may be an old one, or start from one. The arguments are those of `ChatTask`."""
     record = recipe.data_record()
     rules = rules_of(recipe.stored_run, record)
-    if rules.chats != BY_TOKENS or (rules != Rules() and not record):
+    has_old_masks = rules.chats != BY_TOKENS
+    has_unrecorded_old_split = rules.layouts is not Layouts.TODAY and not record
+    if has_old_masks or has_unrecorded_old_split:
         return _OldRun(rules, recipe, may_fetch, scored)
+
     earlier = record.earlier if record else earlier_runs.trained_before(recipe)
-    if earlier and any(reading.kind != BY_TOKENS for reading in earlier.chat_readings):
+    readings = earlier.chat_readings if earlier else ()
+    if any(reading.kind != BY_TOKENS for reading in readings):
         return _AfterOldRun(recipe, may_fetch, scored)
     return ChatTask(recipe, may_fetch, scored)
 

@@ -1,7 +1,7 @@
 """Agree on one recipe among the learners of an elastic job, each of which has its own command line."""
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -36,13 +36,12 @@ def adopt(leader: Leader, recipe: Recipe) -> Recipe:
     """
     own = _keys(recipe.text())
     job = next(_alike(own, leader.call(_wait_for_offers)), own)
-    agreed = with_kept_options(own, job) | {key: job[key] for key in ADOPTED}
-    agreed["seed_task"] &= own["seed_task"]  # this host's run may need it so. Joining then fails, and names the key
+    agreed = own | {key: job[key] for key in ADOPTED}
+    agreed = _with_needs(agreed, [own, job])  # if this host's run needs another value, joining fails and names the key
     if "chat" in recipe.task:  # the host whose run has other masks may come last
         share(leader, recipe.model_copy(update=_changes(own, agreed)))
-        for other in _alike(own, leader.call(lambda membership: membership.configs_of_job())):
-            agreed = with_kept_options(agreed, other)
-            agreed["seed_task"] &= other["seed_task"]
+        offers = leader.call(lambda membership: membership.configs_of_job())
+        agreed = _with_needs(agreed, _alike(own, offers))
 
     changes = _changes(own, agreed)
     if changes and leader.ranks.is_leader:
@@ -72,6 +71,14 @@ def are_of_one_job(offered: str, own: str) -> bool:
     """Return whether a recipe that another learner has shared is this one's, and from the same release."""
     free = (MAY_DIFFER | SETTLED_LATER) - {"format"}
     return bool(offered) and shaping(_keys(offered), free) == shaping(_keys(own), free)
+
+
+def _with_needs(keys: dict[str, Any], hosts: Iterable[dict[str, Any]]) -> dict[str, Any]:
+    """Return a recipe with what the runs of these hosts need: their `KEPT_OPTIONS`, and a task that is not seeded."""
+    for host in hosts:
+        keys = with_kept_options(keys, host)
+        keys = keys | {"seed_task": keys["seed_task"] and host["seed_task"]}
+    return keys
 
 
 def _changes(own: dict[str, Any], agreed: dict[str, Any]) -> dict[str, Any]:
