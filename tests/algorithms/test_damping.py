@@ -60,6 +60,19 @@ def test_a_gradient_of_low_rank_is_divided_by_the_number_of_learners_from_the_fi
         torch.testing.assert_close(model[0].grad, gradient / learners)
 
 
+@pytest.mark.parametrize("factor", [SHARP.repeat(OUTPUTS, 1), None], ids=["shared", "expanded"])
+def test_gradients_that_share_memory_are_each_damped_once(factor):
+    model = nn.ParameterList([noise(1, OUTPUTS, INPUTS), noise(2, OUTPUTS, INPUTS)])
+    total = model[0] + model[1]
+    gradients = torch.autograd.grad((total if factor is None else total * factor).sum(), list(model))
+    assert gradients[0].data_ptr() == gradients[1].data_ptr()
+    expected = gradients[0] / 4
+    model[0].grad, model[1].grad = gradients
+    Damping(optim.SGD(model.parameters()), model).apply([True, True], 4, 0)
+    for p in model:
+        torch.testing.assert_close(p.grad, expected)
+
+
 class Conv1D(nn.ParameterList):
     """Has the name of GPT-2's linear layer, which stores [inputs, outputs]."""
 

@@ -25,7 +25,7 @@ from torch.linalg import vector_norm
 from horovod_dpsgd.algorithms.rescaling.matrices import Matrix, is_dense, transposed_weights
 from horovod_dpsgd.parameters import scratch_elements
 from horovod_dpsgd.pytorch.devices import empty_mask
-from horovod_dpsgd.pytorch.dtensor import local, sum_over_shards
+from horovod_dpsgd.pytorch.dtensor import is_sharded, local, sum_over_shards
 from horovod_dpsgd.pytorch.optimizers import parameters_of
 from horovod_dpsgd.pytorch.precision import full_precision
 
@@ -70,8 +70,7 @@ class Damping:
             self._layout = layout
             self._find_matrices(parameters)
             self._make_stacks(parameters)
-        gradients = {i: local(parameters[i].grad) for i in self._matrices if are_damped[i]}
-        gradients = {i: gradient for i, gradient in gradients.items() if is_dense(gradient)}
+        gradients = _writable_gradients({i: parameters[i] for i in self._matrices if are_damped[i]})
         new = gradients.keys() - self._directions.keys()
         if new:
             self._directions |= {i: torch.zeros(RANK, self._matrices[i].shape[1], device="cpu") for i in new}
@@ -203,6 +202,25 @@ class _Stack:
 
     def _sum_over_shards(self, terms: Tensor) -> Tensor:
         return sum_over_shards(terms[..., None], [self._like])[..., 0]
+
+
+def _writable_gradients(parameters: dict[int, Tensor]) -> dict[int, Tensor]:
+    """Return the dense gradients, after giving each one memory of its own.
+
+    `torch.autograd.grad` may return an expanded tensor, or the same tensor for several parameters.
+    """
+    gradients = {}
+    addresses = set()
+    for i, p in parameters.items():
+        gradient = local(p.grad)
+        if not is_dense(gradient):
+            continue
+        if not is_sharded(p) and (0 in gradient.stride() or gradient.data_ptr() in addresses):
+            gradient = gradient.clone()
+            p.grad = gradient
+        addresses.add(gradient.data_ptr())
+        gradients[i] = gradient
+    return gradients
 
 
 def _cut(block: Tensor, pieces: int) -> Sequence[Tensor]:
