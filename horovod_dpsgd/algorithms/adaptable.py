@@ -24,6 +24,7 @@ class Adaptable(Algorithm):
 
     Attributes:
         update: Calls `optimizer.step()`. The optimizer wrapper replaces it to pass the script's arguments.
+        on_change_between_steps: Called when an asynchronous algorithm has changed the weights outside a step.
         masters: The float32 copies that the optimizer keeps of 16-bit parameters.
         aliases: The trained parameters that are not in `parameters`, because others there hold their memory.
         replica: The ranks of this learner, and the optimizer that the script has wrapped.
@@ -37,6 +38,7 @@ class Adaptable(Algorithm):
     ) -> None:
         self.masters = Masters(optimizer)
         self.update: Callable[[], Any] = lambda: optimizer.step()  # schedulers replace `step`
+        self.on_change_between_steps: Callable[[], None] = lambda: None
         super().__init__(optimizer, model, learners, settings)
         self._searched_from = 0  # the step from which master weights are looked for
         # Parameters whose values were broadcast, by id. Weak references would make torch.utils.swap_tensors fail

@@ -105,6 +105,7 @@ class ADPSGD(Decentralized):
         change()
         self.replica.write_back()
         self.masters.write_back(updated=False)
+        self.on_change_between_steps()
 
     def own_state(self) -> dict[str, Any]:
         """The learners of a fixed group resume with their own weights, so their first grids need their distances."""

@@ -18,6 +18,7 @@ from horovod_dpsgd.job.shutdown import abort
 from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.pytorch import ddp
 from horovod_dpsgd.script.state import state_sync
+from horovod_dpsgd.script.step.edited_weights import Edits, edited_alike
 from horovod_dpsgd.script.step.participant import Participant, of_model, open_in
 from horovod_dpsgd.script.warnings import log
 from horovod_dpsgd.system.processes import is_elastic
@@ -46,16 +47,17 @@ def close(participant: Participant) -> None:
     has_ended = participant.job.has_ended
     if not has_ended:
         participant.discard_gradients(is_last=True)
+    edits = participant.edit_detector.edits()  # leaving may still add a partner's average
     participant.leave()
     is_last = not participant.of_model()
     if isinstance(algorithm, Decentralized) and participant.state_sync.weights_may_differ and not has_ended:
-        _keep_mean(algorithm, with_whole_model=is_last)
+        _keep_mean(algorithm, edits, with_whole_model=is_last)
     state_sync.note_closed(algorithm.model)
     if is_last:  # so DDP averages gradients again
         ddp.synchronize(participant.usage.outermost)
 
 
-def _keep_mean(algorithm: Decentralized, with_whole_model: bool) -> None:
+def _keep_mean(algorithm: Decentralized, edits: Edits, with_whole_model: bool) -> None:
     """Average the optimizer's parameters. The rest of the model may belong to another that is still open."""
     model = algorithm.model
     learners = algorithm.learners
@@ -69,7 +71,8 @@ def _keep_mean(algorithm: Decentralized, with_whole_model: bool) -> None:
         own = rank_local.find(model, learners)
         rest = [t for t in state_sync.learnt(model) if with_whole_model and id(t) not in own]
         tensors = {id(t): t for t in (*rest, *algorithm.exchanged())}
-        state_sync.average_differing(model, list(tensors.values()), learners, algorithm.codes_means)
+        to_average = edited_alike(list(tensors.values()), edits, learners)
+        state_sync.average_differing(model, to_average, learners, algorithm.codes_means)
 
 
 def close_at_exit(job: Group) -> None:

@@ -10,7 +10,7 @@ pytestmark = pytest.mark.mpi
 PROGRAM = find_program("without_options.py")
 SCENES = [
     "choices", "clipping", "stored_options", "checkpoints", "measured_link", "closing", "overflow", "gathered_metrics",
-    "rates_after_a_skip", "reports", "saving",
+    "rates_after_a_skip", "reports", "edited_weights", "saving",
 ]  # fmt: skip
 
 

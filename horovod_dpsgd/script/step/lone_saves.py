@@ -2,7 +2,8 @@
 
 The other scripts make no such call. So rank 0 asks where they are, and a thread of each answers. They lend it their
 weights if all have taken the same steps, and cannot go on without it: they are at their end, or in a collective call.
-Rank 0 keeps its own weights if one of them trains on, or takes a state dict too, as for a checkpoint of each rank.
+Rank 0 keeps its own weights if one of them trains on, or takes a state dict too, as for a checkpoint of each rank. It
+also keeps those that it has loaded or changed by itself since the last step.
 
 Only the entries of that dict are replaced. No model changes, so nothing here can change what is trained.
 """
@@ -29,6 +30,7 @@ from horovod_dpsgd.parameters import running_statistics
 from horovod_dpsgd.pytorch import common_calls, ddp, timeline
 from horovod_dpsgd.script.checks.model_hooks import ModelUsage
 from horovod_dpsgd.script.observer import StepObserver
+from horovod_dpsgd.script.step.edited_weights import EditDetector, edited_alike
 from horovod_dpsgd.script.step.step_reports import READ_EVERY
 
 # Seconds for which rank 0 waits to learn what the others do. They may be waiting for it by means that cannot be seen,
@@ -70,8 +72,9 @@ class Message(Enum):
 class LoneSaves(StepObserver):
     """Creating and closing one is collective, in a fixed group whose ranks all hold a whole model."""
 
-    def __init__(self, algorithm: Adaptable, usage: ModelUsage, job: Learners) -> None:
+    def __init__(self, algorithm: Adaptable, usage: ModelUsage, job: Learners, edit_detector: EditDetector) -> None:
         self._algorithm = algorithm
+        self._edit_detector = edit_detector
         self._usage = usage
         self._job = job
         if job.group not in _lenders:
@@ -124,13 +127,13 @@ class LoneSaves(StepObserver):
             return False
 
         self._tell_others(Message.LEND)
-        tensors = self._trained()
+        tensors = self._to_average()
         means = {_memory_of(t): t.detach().clone() for t in tensors}
         self._lend(tensors, [means[_memory_of(t)] for t in tensors])
         for key, value in state.items():
             if type(value) is Tensor and value.layout == torch.strided:
                 state[key] = means.get(_memory_of(value), value)
-        return True
+        return bool(tensors)
 
     def _do_all_lend(self) -> bool:
         own = self._place()._replace(steps=self._usage.steps)
@@ -186,13 +189,14 @@ class LoneSaves(StepObserver):
                 else:
                     self._places[rank] = message
 
-    def _trained(self) -> list[Tensor]:
-        """Return the tensors to average: the weights, and then BatchNorm's statistics."""
+    def _to_average(self) -> list[Tensor]:
+        """Return the weights, and then BatchNorm's statistics. Collective."""
         model = self._algorithm.model
         own = ddp.ignored(model) | rank_local.kept(model)
         exchanged = set(map(id, self._algorithm.exchanged()))
         weights = [p for p in model.parameters() if id(p) in exchanged or p.requires_grad]
-        return [t for t in (*weights, *running_statistics(model)) if id(t) not in own and type(t.data) is Tensor]
+        trained = [t for t in (*weights, *running_statistics(model)) if id(t) not in own and type(t.data) is Tensor]
+        return edited_alike(trained, self._edit_detector.edits(), self._lenders)
 
     def _lend_from_other_stream(self) -> None:
         """The script's own stream may be waiting for rank 0, in a collective call of NCCL."""
@@ -200,7 +204,7 @@ class LoneSaves(StepObserver):
         if self._weights_are_final:
             wait_until(self._weights_are_final.has_passed, lambda: "the GPU has not finished the last step", 0)
         with torch.cuda.stream(torch.cuda.Stream(device)) if device.type == "cuda" else nullcontext():
-            self._lend(self._trained(), None)
+            self._lend(self._to_average(), None)
 
     def _lend(self, tensors: list[Tensor], means: list[Tensor] | None) -> None:
         """Contribute to a mean, which rank 0 writes to `means`. Collective."""

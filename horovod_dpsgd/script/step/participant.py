@@ -35,6 +35,7 @@ from horovod_dpsgd.script.observer import StepObserver
 from horovod_dpsgd.script.state.dcp_callers import StateDictCallers
 from horovod_dpsgd.script.state.state_sync import StateSync, broadcast_state, catch_up
 from horovod_dpsgd.script.step.clipping import ScaledClipping
+from horovod_dpsgd.script.step.edited_weights import EditDetector
 from horovod_dpsgd.script.step.late_changes import LateChanges
 from horovod_dpsgd.script.step.link_measurement import LinkMeasurement
 from horovod_dpsgd.script.step.loaded_weights import WeightLoadDetector
@@ -106,9 +107,12 @@ class Participant:
         self.report = Report(algorithm, choice, is_first)
         self.observers: list[StepObserver] = [*self.checks.observers, ScaledClipping(algorithm)]
         self.observers += [LinkMeasurement(algorithm, choice, self.take_options), self.report]
+        self.edit_detector: EditDetector = EditDetector() if is_first else self.of_model()[0].edit_detector
+        self.observers.append(self.edit_detector)
+        algorithm.on_change_between_steps = self.edit_detector.end_step
         self.lone_saves: LoneSaves | None = None
         if is_first and _may_save_alone(algorithm):
-            self.lone_saves = LoneSaves(algorithm, self.usage, choice.job)
+            self.lone_saves = LoneSaves(algorithm, self.usage, choice.job, self.edit_detector)
             self.observers.append(self.lone_saves)
         if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
             self.observers.insert(0, WeightLoadDetector(algorithm))  # these keep weights from the start of a round
@@ -518,6 +522,9 @@ class Participant:
         """Reset what depends on the exchanged parameters. Call it when the algorithm has taken other ones."""
         self.skips.passes.note_new_parameters()
         self._late_changes = LateChanges(self.algorithm.parameters.parameters)
+        if _may_save_alone(self.algorithm):
+            exchanged = set(map(id, self.algorithm.exchanged()))
+            self.edit_detector.watch(p for p in self.algorithm.model.parameters() if id(p) in exchanged)
         for observer in self.observers:
             observer.note_new_exchange()
         self.is_published = False

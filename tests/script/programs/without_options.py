@@ -228,6 +228,46 @@ def rates_after_a_skip():
     optimizer.close()
 
 
+def edited_weights():
+    """What rank 0 alone has put into its model is not averaged, neither in its state dict nor by `close()`."""
+
+    def load(module, best):
+        if RANK == 0:
+            module.load_state_dict(best)
+        return list(best)
+
+    def prune(module, best):
+        if RANK == 0:
+            module[0].weight.data[:32] = 0
+        return ["0.weight"]
+
+    def clamp_on_all(module, best):
+        module[0].weight.data.clamp_(-0.1, 0.1)
+        return []
+
+    def try_and_restore(module, best):
+        own = tensors_of(module)
+        load(module, best)
+        module.load_state_dict(own)
+        return []
+
+    def tensors_of(module):
+        return {name: t.detach().clone() for name, t in (*module.named_parameters(), *module.named_buffers())}
+
+    for edit in (load, prune, clamp_on_all, try_and_restore):
+        model, optimizer = make(topology="matching")
+        best = tensors_of(model.module)
+        train(model, optimizer, 3)
+        kept = edit(model.module, best)
+        own = tensors_of(model.module)
+        means = {name: job.mean(t) for name, t in own.items() if t.is_floating_point() and name not in kept}
+        if RANK == 0:
+            torch.testing.assert_close(dict(model.module.state_dict()), own | means, msg=edit.__name__)
+        dist.barrier()
+        optimizer.close()
+        torch.testing.assert_close(tensors_of(model.module), own | means, msg=edit.__name__)
+
+
 def saving():
     """The last scene: the others exit while rank 0 saves."""
     model, optimizer = make(topology="matching")

@@ -1,0 +1,88 @@
+"""Notice weights that a script has changed after its last step on some ranks only, as when rank 0 loads the best ones.
+
+A mean that the script has not asked for must leave these alone. What all ranks do alike, such as clamping the weights
+after each step, is part of training.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from enum import Enum, auto
+from itertools import compress
+
+import torch
+from torch import Tensor
+
+from horovod_dpsgd.job.learners import Learners
+from horovod_dpsgd.pytorch.samples import Sample, view
+from horovod_dpsgd.script.observer import StepObserver
+
+
+class Edit(Enum):
+    """How much of a tensor's sample has changed."""
+
+    NONE = auto()
+    SOME = auto()
+    ALL = auto()
+
+
+type Edits = dict[int, Edit]  # by the id of the tensor
+
+
+class EditDetector(StepObserver):
+    """Keeps a sample of a model's weights from the last step of any of its optimizers.
+
+    PyTorch's count of writes would miss those to `p.data`, and include those that the script has undone.
+    """
+
+    def __init__(self) -> None:
+        self._weights: dict[int, Tensor] = {}
+        self._samples: list[Sample] = []  # one for each device
+        self._left: list[tuple[Sequence[Tensor], list[int], Tensor]] = []  # of each: its tensors, sizes and numbers
+
+    def watch(self, weights: Iterable[Tensor]) -> None:
+        """Add weights to those that are compared, from the next step on."""
+        self._weights |= {id(p): p for p in weights}
+        by_device = defaultdict(list)
+        for p in self._weights.values():
+            by_device[p.device].append(p)
+        self._samples = [Sample(tensors) for tensors in by_device.values()]
+
+    def end_step(self) -> None:
+        self._left = []
+        for sample in self._samples:
+            numbers = sample.copy()
+            self._left.append((sample.tensors, sample.sizes, numbers))
+
+    def end(self) -> None:
+        self.watch(())  # the samples' views would keep the weights' memory after `model.cpu()`
+
+    def edits(self) -> Edits:
+        """Return what this rank has done to each of the weights since the last step."""
+        edits = dict.fromkeys(self._weights, Edit.NONE)
+        for tensors, sizes, numbers in self._left:
+            for p, before in zip(tensors, numbers.cpu().split(sizes), strict=True):
+                edits[id(p)] = _edit(before, view(p).cpu())
+        return edits
+
+
+def edited_alike(tensors: list[Tensor], edits: Edits, learners: Learners) -> list[Tensor]:
+    """Return those tensors that all ranks have treated alike since the last step. Collective.
+
+    If that is less than half of the weights, a rank has loaded a model, and none is returned. A sample can miss that
+    in an embedding, and there is none of BatchNorm's statistics.
+    """
+    everyone = learners.gather([edits.get(id(t), Edit.NONE).value for t in tensors])
+    are_alike = [len(set(of_ranks)) == 1 for of_ranks in zip(*everyone, strict=True)]
+    watched = sum(id(t) in edits for t in tensors)
+    if 2 * are_alike.count(False) > watched:
+        return []
+    return list(compress(tensors, are_alike))
+
+
+def _edit(before: Tensor, now: Tensor) -> Edit:
+    if before.shape != now.shape:
+        return Edit.ALL
+    is_same = torch.isclose(before.double(), now.double(), rtol=0, atol=0, equal_nan=True)
+    if is_same.all():
+        return Edit.NONE
+    return Edit.SOME if is_same.any() else Edit.ALL
