@@ -122,6 +122,19 @@ def test_a_run_on_own_images_keeps_its_length_and_its_default_folder(tmp_path, n
     assert job_recipe.default_folder("job", new, continued) == job_recipe.default_folder("job", new)
 
 
+def test_a_run_without_a_decay_keeps_the_length_that_its_recipe_had(tmp_path):
+    recipes = REPOSITORY / "benchmarks/cv/recipes"
+    words = ["--recipe", "fine-tune-resnet", "--set", "decay=constant", "--output", str(tmp_path), "--resume", "auto"]
+    begun = recipe_of([*words, "--max-steps", "20"], recipes)
+    stored = begun.model_dump(mode="json", exclude={"min_steps", "allow_divergence"}) | {"format": 25}
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(stored))
+    for _ in range(2):
+        resumed = recipe_of(words, recipes)
+        assert resumed.total_steps(100) == resumed.total_steps(50_000) == 80
+        (tmp_path / "config.yaml").write_text(resumed.text())
+    assert recipe_of([*words, "--max-steps", "90"], recipes).total_steps(100) == 90
+
+
 @pytest.mark.parametrize(
     ("options", "checksum"),
     [
