@@ -16,9 +16,11 @@ import numpy as np
 import pytest
 import torch
 
-from benchmarks.cv import mnist
+from benchmarks.cv import migrate_mnist, mnist
 from benchmarks.cv.loading.idx import parse
+from benchmarks.cv.mnist_task import MnistTask
 from horovod_dpsgd.errors import DataError
+from horovod_dpsgd.training import Recipe
 
 RNG = np.random.default_rng(0)
 TRAIN = RNG.integers(0, 256, (3, 28, 28), np.uint8), np.array([5, 0, 9], np.uint8)
@@ -64,6 +66,20 @@ def assert_is_tiny_mnist(source: mnist.MnistSource) -> None:
         assert split.images.dtype == torch.uint8 and split.labels.dtype == torch.int64
         np.testing.assert_array_equal(split.images.numpy(), images)
         np.testing.assert_array_equal(split.labels.numpy(), labels)
+
+
+def test_only_a_stored_run_takes_the_5000_digits_that_an_old_release_has_cached(tmp_path, monkeypatch):
+    table = "".join(",".join([str(row)] * (28 * 28 + 1)) + "\n" for row in range(10)).encode()
+    write(tmp_path / "horovod_dpsgd/mnist/reduced", {migrate_mnist.FILE: table}, suffix=".gz")
+    monkeypatch.setattr(migrate_mnist, "SHA256", hashlib.sha256(table).hexdigest())
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    recipe = Recipe(task="mnist", model="mlp", lr=1, batch_size=2, max_steps=1)
+    with pytest.raises(DataError, match="no MNIST in the cache"):
+        MnistTask(recipe, may_fetch=False)
+    recipe.stored_run = tmp_path
+    task = MnistTask(recipe, may_fetch=False)
+    assert task.train.labels.tolist() == [0, 1, 2, 3, 5, 6, 7, 8]
+    assert task.heldout.labels.tolist() == task.heldout.images[:, -1, -1].tolist() == [4, 9]
 
 
 # ---- --data-dir ----
