@@ -71,7 +71,7 @@ def _keep_mean(algorithm: Decentralized, edits: Edits, with_whole_model: bool) -
         own = rank_local.find(model, learners)
         rest = [t for t in state_sync.learnt(model) if with_whole_model and id(t) not in own]
         tensors = {id(t): t for t in (*rest, *algorithm.exchanged())}
-        to_average = edited_alike(list(tensors.values()), edits, learners)
+        to_average = edited_alike(model, list(tensors.values()), edits, learners)
         state_sync.average_differing(model, to_average, learners, algorithm.codes_means)
 
 

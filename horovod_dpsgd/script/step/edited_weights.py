@@ -7,10 +7,11 @@ after each step, is part of training.
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
-from itertools import compress
+from itertools import count
+from typing import NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.samples import Sample, view
@@ -26,6 +27,14 @@ class Edit(Enum):
 
 
 type Edits = dict[int, Edit]  # by the id of the tensor
+
+
+class _Described(NamedTuple):
+    """What the ranks compare of a tensor. It has no `edit` if it is not watched."""
+
+    shape: tuple[int, ...]
+    dtype: str
+    edit: Edit | None
 
 
 class EditDetector(StepObserver):
@@ -65,18 +74,27 @@ class EditDetector(StepObserver):
         return edits
 
 
-def edited_alike(tensors: list[Tensor], edits: Edits, learners: Learners) -> list[Tensor]:
-    """Return those tensors that all ranks have treated alike since the last step. Collective.
+def edited_alike(model: nn.Module, tensors: list[Tensor], edits: Edits, learners: Learners) -> list[Tensor]:
+    """Return those tensors that all ranks still have, and have treated alike since the last step. Collective.
 
-    If that is less than half of the weights, a rank has loaded a model, and none is returned. A sample can miss that
-    in an embedding, and there is none of BatchNorm's statistics.
+    If that is less than half of rank 0's weights, a rank has loaded a model, and none is returned. A sample can miss
+    that in an embedding, and there is none of BatchNorm's statistics.
     """
-    everyone = learners.gather([edits.get(id(t), Edit.NONE).value for t in tensors])
-    are_alike = [len(set(of_ranks)) == 1 for of_ranks in zip(*everyone, strict=True)]
-    watched = sum(id(t) in edits for t in tensors)
-    if 2 * are_alike.count(False) > watched:
+    by_name = _by_name(model, tensors)
+    own = {name: _Described(tuple(t.shape), str(t.dtype), edits.get(id(t))) for name, t in by_name.items()}
+    first, *others = learners.gather(own)
+    alike = {name for name, described in first.items() if all(other.get(name) == described for other in others)}
+    watched = {name for name, described in first.items() if described.edit}
+    if len(watched - alike) > len(watched & alike):
         return []
-    return list(compress(tensors, are_alike))
+    return [by_name[name] for name in first if name in alike]
+
+
+def _by_name(model: nn.Module, tensors: list[Tensor]) -> dict[str | int, Tensor]:
+    """Tensors beside the model, such as master weights, get numbers."""
+    names = {id(t): name for name, t in (*model.named_parameters(), *model.named_buffers())}
+    numbers = count()
+    return {names.get(id(t)) or next(numbers): t for t in tensors}
 
 
 def _edit(before: Tensor, now: Tensor) -> Edit:

@@ -241,6 +241,11 @@ def edited_weights():
             module[0].weight.data[:32] = 0
         return ["0.weight"]
 
+    def drop_head(module, best):
+        if RANK == 0:
+            del module[3]
+        return ["3.weight", "3.bias"]
+
     def clamp_on_all(module, best):
         module[0].weight.data.clamp_(-0.1, 0.1)
         return []
@@ -254,7 +259,7 @@ def edited_weights():
     def tensors_of(module):
         return {name: t.detach().clone() for name, t in (*module.named_parameters(), *module.named_buffers())}
 
-    for edit in (load, prune, clamp_on_all, try_and_restore):
+    for edit in (load, prune, drop_head, clamp_on_all, try_and_restore):
         model, optimizer = make(topology="matching")
         best = tensors_of(model.module)
         train(model, optimizer, 3)
