@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from horovod_dpsgd.script.optimizer import DecentralizedOptimizer
     from horovod_dpsgd.topology import Topology
 
-__version__ = "0.13.0"
+__version__ = "0.14.0"
 __all__ = ["DecentralizedOptimizer", "Topology", "init", "local_rank", "local_size", "rank", "size"]
 __getattr__ = lazily.importer(__name__, {"DecentralizedOptimizer": "script.optimizer", "Topology": "topology"})
 
