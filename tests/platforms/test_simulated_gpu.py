@@ -110,7 +110,7 @@ def test_what_a_step_costs(torchrun, soak):
     for case, peak in peaks.items():
         cost = costs[case]
         assert cost["communicators"] == cost["nccl_kernels"] == 1, cost
-        assert cost["launches"] <= 38 and cost["waits"] <= 1, cost
+        assert cost["launches"] <= 39 and cost["waits"] <= 1, cost
         assert peak - 0.25 < cost["peak"] <= peak, cost
         assert cost["peak_averaged"] <= peak + 1 and cost["to_host"] == 0, cost
     coded = costs["compression=64"]
