@@ -421,6 +421,7 @@ def recipe():
 
     keys = {"task": "t", "model": "m", "lr": 0.05, "batch_size": 12, "max_steps": STEPS, "optimizer": "lamb"}
     keys |= {"weight_decay": 0.1, "exempt_vectors": False, "clip_norm": 0.1, "betas": (0.9, 0.999)}
+    keys |= {"rescale_updates": False, "scale_clipping": False}  # the reference is plain eq. 2
     state = None
     for steps in (range(2), range(2, STEPS)):
         algorithm = make_algorithm(Recipe(**keys, ranks_per_learner=K), 120, model := Network(), job)
