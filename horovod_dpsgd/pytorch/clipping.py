@@ -1,7 +1,7 @@
 """Change the limit of `torch.nn.utils.clip_grad_norm_` for some parameters. PyTorch has no hook for that.
 
-Scripts and frameworks may have imported the function by its name, so it is not replaced. It only calls an inner one
-under `no_grad`, and this module replaces that.
+That function clips by `clip_grads_with_norm_`, which accelerate and Trainer call directly. They may have imported it by
+its name, so it is not replaced. It only calls an inner one under `no_grad`, and this module replaces that.
 """
 
 from collections.abc import Callable, Iterable
@@ -32,7 +32,7 @@ def remove(factor: Callable[[list[Tensor]], float | None]) -> None:
 
 @cache
 def _replace_inner_function() -> None:
-    public = torch.nn.utils.clip_grad.clip_grad_norm_
+    public = torch.nn.utils.clip_grads_with_norm_
     while hasattr(private(public, "__wrapped__", PURPOSE), "__wrapped__"):  # another library has wrapped it
         public = private(public, "__wrapped__", PURPOSE)
     original = private(public, "__wrapped__", PURPOSE)

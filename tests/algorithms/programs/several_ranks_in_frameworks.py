@@ -14,11 +14,12 @@ from horovod_dpsgd.integrations.lightning import DecentralizedStrategy
 from horovod_dpsgd.integrations.transformers import decentralized
 
 job, STEPS, RATE = dpsgd.init(), 3, 0.5
+LIMIT = (job.size / 2) ** 0.5  # what `scale_clipping` makes of 1
 DATA = [{"x": torch.zeros(1)}] * (2 * STEPS * job.size)  # two batches are accumulated
 
 
 class Scale(LightningModule):
-    """The gradients of a learner's ranks are 9 and -3. Their mean is clipped to 1; clipped one by one they cancel."""
+    """The gradients of a learner's ranks are 9 and -3. Their mean is clipped; clipped one by one they cancel."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -61,6 +62,6 @@ def with_lightning(model: Scale) -> None:
 
 for train in (with_transformers, with_accelerate, with_lightning):
     train(model := Scale())
-    torch.testing.assert_close(model.weight.item(), -RATE * STEPS, rtol=0, atol=1e-5)
+    torch.testing.assert_close(model.weight.item(), -RATE * STEPS * LIMIT, rtol=0, atol=1e-5)
     if job.rank == 0:
         print(f"{train.__name__}: passed")

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
-from torch.nn.utils import clip_grad_norm_, parameters_to_vector
+from torch.nn.utils import clip_grad_norm_, clip_grads_with_norm_, parameters_to_vector
 
 import horovod_dpsgd as dpsgd
 from horovod_dpsgd.algorithms.traffic import auto_topology
@@ -83,6 +83,10 @@ def clipping():
             torch.testing.assert_close(
                 torch.cat([p.grad.flatten() for p in parameters]).norm(), torch.tensor(float(expected))
             )
+        for p in model.parameters():
+            p.grad = torch.ones_like(p)
+        clip_grads_with_norm_(model.parameters(), 1, total_norm=torch.tensor(10.0))  # as accelerate and Trainer clip
+        torch.testing.assert_close(p.grad, torch.full_like(p, limit / 10))
         optimizer.close()
         model(batch(0)).sum().mul(100).backward()
         clip_grad_norm_(model.parameters(), 1)
