@@ -44,15 +44,21 @@ class EditDetector(StepObserver):
     """
 
     def __init__(self) -> None:
-        self._weights: dict[int, Tensor] = {}
+        self._watched: dict[int, list[Tensor]] = {}  # by the id of their optimizer
         self._samples: list[Sample] = []  # one for each device
         self._left: list[tuple[Sequence[Tensor], list[int], Tensor]] = []  # of each: its tensors, sizes and numbers
 
-    def watch(self, weights: Iterable[Tensor]) -> None:
-        """Add weights to those that are compared, from the next step on."""
-        self._weights |= {id(p): p for p in weights}
+    def watch(self, optimizer: torch.optim.Optimizer, weights: Iterable[Tensor]) -> None:
+        """Compare these weights from the next step on, instead of the earlier ones of that optimizer."""
+        self._watched[id(optimizer)] = list(weights)
+        self._make_samples()
+
+    def _weights(self) -> dict[int, Tensor]:
+        return {id(p): p for weights in self._watched.values() for p in weights}
+
+    def _make_samples(self) -> None:
         by_device = defaultdict(list)
-        for p in self._weights.values():
+        for p in self._weights().values():
             by_device[p.device].append(p)
         self._samples = [Sample(tensors) for tensors in by_device.values()]
 
@@ -63,11 +69,11 @@ class EditDetector(StepObserver):
             self._left.append((sample.tensors, sample.sizes, numbers))
 
     def end(self) -> None:
-        self.watch(())  # the samples' views would keep the weights' memory after `model.cpu()`
+        self._make_samples()  # the present ones' views would keep the weights' memory after `model.cpu()`
 
     def edits(self) -> Edits:
         """Return what this rank has done to each of the weights since the last step."""
-        edits = dict.fromkeys(self._weights, Edit.NONE)
+        edits = dict.fromkeys(self._weights(), Edit.NONE)
         for tensors, sizes, numbers in self._left:
             for p, before in zip(tensors, numbers.cpu().split(sizes), strict=True):
                 edits[id(p)] = _edit(before, view(p).cpu())

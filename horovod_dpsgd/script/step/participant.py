@@ -524,7 +524,8 @@ class Participant:
         self._late_changes = LateChanges(self.algorithm.parameters.parameters)
         if _may_save_alone(self.algorithm):
             exchanged = set(map(id, self.algorithm.exchanged()))
-            self.edit_detector.watch(p for p in self.algorithm.model.parameters() if id(p) in exchanged)
+            weights = (p for p in self.algorithm.model.parameters() if id(p) in exchanged)
+            self.edit_detector.watch(self.replica.script_optimizer, weights)
         for observer in self.observers:
             observer.note_new_exchange()
         self.is_published = False
