@@ -17,6 +17,8 @@ from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.samples import Sample, view
 from horovod_dpsgd.script.observer import StepObserver
 
+ROUNDING = 5e-7  # of a sample's norm. A schedule-free optimizer's `eval()` and `train()` restore it only so well
+
 
 class Edit(Enum):
     """How much of a tensor's sample has changed."""
@@ -106,7 +108,9 @@ def _by_name(model: nn.Module, tensors: list[Tensor]) -> dict[str | int, Tensor]
 def _edit(before: Tensor, now: Tensor) -> Edit:
     if before.shape != now.shape:
         return Edit.ALL
-    is_same = torch.isclose(before.double(), now.double(), rtol=0, atol=0, equal_nan=True)
+    before = before.double()
+    size = float(before.nan_to_num(0, 0, 0).norm())
+    is_same = torch.isclose(before, now.double(), rtol=0, atol=ROUNDING * size, equal_nan=True)
     if is_same.all():
         return Edit.NONE
     return Edit.SOME if is_same.any() else Edit.ALL
