@@ -10,11 +10,11 @@ from torch.nn import functional as F
 
 from benchmarks.common.options import of_function, parse
 from benchmarks.common.own_network import OwnNetwork
-from benchmarks.cv import migrate_mnist, mnist, models
+from benchmarks.cv import mnist, models
 from benchmarks.cv.exporting import ImageExport
 from benchmarks.cv.loading.preprocessing import Preprocessing
 from benchmarks.cv.models import mlp
-from horovod_dpsgd.errors import DataError, RecipeError
+from horovod_dpsgd.errors import RecipeError
 from horovod_dpsgd.training import Batch, Recipe, Score
 from horovod_dpsgd.training.recorded_task import SplitTask
 
@@ -75,14 +75,7 @@ class MnistTask(SplitTask):
         self.heldout_samples = len(self.heldout.labels)
 
     def _real_digits(self, recipe: Recipe, may_fetch: bool) -> tuple[mnist.Split, mnist.Split]:
-        try:
-            source = mnist.find_mnist(recipe.data_dir, allow_download=may_fetch)
-        except DataError:
-            of_old_run = migrate_mnist.cached_digits(recipe)
-            if of_old_run is None:
-                raise
-            self.data = "5,000 digits of MNIST"
-            return of_old_run
+        source = mnist.find_mnist(recipe.data_dir, allow_download=may_fetch)
         self.data = "MNIST"
         self.holds_out_test_split = True
         return mnist.load_mnist(source)

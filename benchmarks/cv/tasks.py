@@ -1,6 +1,6 @@
 """Map the `task` of a recipe to the class that supplies its images, model and loss."""
 
-from benchmarks.cv.mnist_task import MnistTask
+from benchmarks.cv import migrate_mnist
 from horovod_dpsgd.training import Recipe, Task
 
 
@@ -12,4 +12,4 @@ def image_task(recipe: Recipe, may_fetch: bool) -> Task:
 
 
 IMAGE_TASKS = ("cifar10", "fashion-mnist", "idx", "mnist-images", "imagenet", "folder")
-TASKS = {"mnist": MnistTask, **dict.fromkeys(IMAGE_TASKS, image_task)}
+TASKS = {"mnist": migrate_mnist.open_task, **dict.fromkeys(IMAGE_TASKS, image_task)}

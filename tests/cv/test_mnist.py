@@ -18,7 +18,7 @@ import torch
 
 from benchmarks.cv import migrate_mnist, mnist
 from benchmarks.cv.loading.idx import parse
-from benchmarks.cv.mnist_task import MnistTask
+from benchmarks.cv.tasks import TASKS
 from horovod_dpsgd.errors import DataError
 from horovod_dpsgd.training import Recipe
 
@@ -75,9 +75,9 @@ def test_only_a_stored_run_takes_the_5000_digits_that_an_old_release_has_cached(
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     recipe = Recipe(task="mnist", model="mlp", lr=1, batch_size=2, max_steps=1)
     with pytest.raises(DataError, match="no MNIST in the cache"):
-        MnistTask(recipe, may_fetch=False)
+        TASKS["mnist"](recipe, may_fetch=False)
     recipe.stored_run = tmp_path
-    task = MnistTask(recipe, may_fetch=False)
+    task = TASKS["mnist"](recipe, may_fetch=False)
     assert task.train.labels.tolist() == [0, 1, 2, 3, 5, 6, 7, 8]
     assert task.heldout.labels.tolist() == task.heldout.images[:, -1, -1].tolist() == [4, 9]
 
