@@ -153,23 +153,15 @@ def _is_built_in(path: Path, folder: Path) -> bool:
 
 def _drop_new_keys(keys: dict[str, Any], stored: Recipe) -> None:
     """Remove the recipe keys and options that a stored recipe does not have."""
-    if "min_steps" in keys:
-        keys.update(_length_in_steps(keys["min_steps"], stored))
+    if "min_steps" in keys and stored.max_steps and stored.has_fixed_length:
+        keys.update({key: getattr(stored, key) for key in LENGTHS})
+    elif "min_steps" in keys:
+        keys.update(migrate.old_length(keys["min_steps"], stored.model_dump(exclude_unset=True)))
     for key in Recipe.model_fields.keys() - stored.model_fields_set:
         keys.pop(key, None)
     keys.update({key: getattr(stored, key) for key in migrate.GAINED_KEYS & keys.keys()})
     for group in keys.keys() & {"model_options", "data_options"}:
         keys[group] = {key: value for key, value in keys[group].items() if key in getattr(stored, group)}
-
-
-def _length_in_steps(min_steps: int, stored: Recipe) -> dict[str, Any]:
-    """Return the keys that keep a run from taking its built-in recipe's epochs, where `min_steps` once were all."""
-    if stored.max_steps and stored.has_fixed_length:
-        return {key: getattr(stored, key) for key in LENGTHS}
-    is_old = "min_steps" not in stored.model_fields_set
-    if is_old or stored.max_steps == min_steps:  # the latter after its first resume
-        return dict.fromkeys(LENGTHS) | {"max_steps": min_steps}
-    return {}
 
 
 def _drop_own_model(keys: dict[str, Any], overrides: dict[str, Any]) -> None:

@@ -90,6 +90,17 @@ def without_kept_options(keys: Keys) -> Keys:
     return keys
 
 
+def old_length(min_steps: int, run: Mapping[str, Any]) -> Keys:
+    """Return the length of a resumed run whose built-in recipe now counts epochs. It is empty for a new run.
+
+    Up to format 25, such a recipe trained for as many steps as its `min_steps` are today. A run of that time lacks
+    this key. After its first resume, it has that number as `max_steps`.
+    """
+    if "min_steps" in run and run.get("max_steps") != min_steps:
+        return {}
+    return {"epochs": None, "min_steps": None, "max_steps": min_steps}
+
+
 def _with_option(keys: Keys, group: str, name: str, value: object) -> Keys:
     options = keys.get(group, {})
     if not isinstance(options, dict) or options.get(name) is not None:
