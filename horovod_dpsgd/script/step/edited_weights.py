@@ -13,11 +13,10 @@ from typing import NamedTuple
 import torch
 from torch import Tensor, nn
 
+from horovod_dpsgd.gossip.exchange import ROUNDING
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.samples import Sample, view
 from horovod_dpsgd.script.observer import StepObserver
-
-ROUNDING = 5e-7  # of a sample's norm. A schedule-free optimizer's `eval()` and `train()` restore it only so well
 
 
 class Edit(Enum):
@@ -106,6 +105,7 @@ def _by_name(model: nn.Module, tensors: list[Tensor]) -> dict[str | int, Tensor]
 
 
 def _edit(before: Tensor, now: Tensor) -> Edit:
+    """Rounding does not count: a schedule-free optimizer's `eval()` and `train()` leave some."""
     if before.shape != now.shape:
         return Edit.ALL
     before = before.double()

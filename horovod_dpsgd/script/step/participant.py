@@ -111,7 +111,7 @@ class Participant:
         self.observers.append(self.edit_detector)
         algorithm.on_change_between_steps = self.edit_detector.end_step
         self.lone_saves: LoneSaves | None = None
-        if is_first and _may_save_alone(algorithm):
+        if is_first and _are_whole_models_unlike(algorithm):
             self.lone_saves = LoneSaves(algorithm, self.usage, choice.job, self.edit_detector)
             self.observers.append(self.lone_saves)
         if isinstance(algorithm, DPSGD) and (algorithm.settings.outer or algorithm.settings.mixing_delay):
@@ -522,7 +522,7 @@ class Participant:
         """Reset what depends on the exchanged parameters. Call it when the algorithm has taken other ones."""
         self.skips.passes.note_new_parameters()
         self._late_changes = LateChanges(self.algorithm.parameters.parameters)
-        if _may_save_alone(self.algorithm):
+        if _are_whole_models_unlike(self.algorithm):
             exchanged = set(map(id, self.algorithm.exchanged()))
             weights = (p for p in self.algorithm.model.parameters() if id(p) in exchanged)
             self.edit_detector.watch(self.replica.script_optimizer, weights)
@@ -574,7 +574,7 @@ class Participant:
             observer.end()
 
 
-def _may_save_alone(algorithm: Adaptable) -> bool:
+def _are_whole_models_unlike(algorithm: Adaptable) -> bool:
     """Return whether the ranks of a fixed group have different weights, and each of them a whole model."""
     is_fixed_group = not processes.is_elastic()
     has_several = isinstance(algorithm, Decentralized) and algorithm.counterparts.size > 1
