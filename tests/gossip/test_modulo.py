@@ -106,10 +106,11 @@ def test_a_state_of_another_compression_gives_grids_that_fit_at_once(dropped):
     assert other.useful_part() > 0.6
 
 
-@pytest.mark.parametrize(("name", "size"), [("matching", 3), slow("doubling", 4), slow("ring", 5)])
+@pytest.mark.parametrize(("name", "size", "ratio"), [("matching", 3, 48), slow("doubling", 4, 48), slow("ring", 5, 24)])
 @pytest.mark.costly
-def test_small_tensors_stay_closer_and_all_come_together_at_their_mean(name, size):
-    job = Job(size, 48, name, shapes=[(2000,), (2000,), (300, 300), (300, 300)])
+def test_small_tensors_stay_closer_and_all_come_together_at_their_mean(name, size, ratio):
+    """A ring divides its bytes between two messages. With half the chunks, a message would have only one class."""
+    job = Job(size, ratio, name, shapes=[(2000,), (2000,), (300, 300), (300, 300)])
     job.train(16, 0.9)
     assert job.distance(0) < 0.7 * job.distance(3)
     mean = job.table().mean(0)
