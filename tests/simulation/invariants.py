@@ -212,7 +212,8 @@ def learners_mix(job):
             if max(_disturbances(job, later[-1].after.time), default=0) > first.before.time:  # a copy has it already
                 continue
             active = [each for each in job.history.updates if first.after.time < each.time < later[-1].before.time]
-            has_partners = len(active) > MIXING_STEPS + 3 * job.plan.places and all(step.linked for step in later)
+            is_linked = all(_is_linked_at_both_ends(job, script, step) for step in later)
+            has_partners = is_linked and len(active) > MIXING_STEPS + 3 * job.plan.places
             if has_partners and first.number is not None:
                 kept = min(step.after.model.shares[first.number] for step in later)
                 yield kept < 0.9, f"{script} averages with nobody after step {first.index}"
@@ -488,6 +489,13 @@ def _states_around(job, script, start, end):
 def _has_new_weights(job, script, step):
     handovers = (each for each in job.history.handovers if each.script is script and each.has_weights)
     return any(step.before.time <= each.state.time <= step.after.time for each in handovers)
+
+
+def _is_linked_at_both_ends(job, script, step):
+    """Return whether a step had a partner. After a one-sided reset, one end still counts on a link that is gone."""
+    changes = [each for each in job.history.link_changes if each.other is script and each.time <= step.after.time]
+    is_up_at = {each.script: each.is_up for each in changes}
+    return any(is_up_at.get(other, True) for other in step.linked)
 
 
 def _disturbances(job, until):
