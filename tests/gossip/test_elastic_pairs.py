@@ -115,14 +115,26 @@ def test_a_pair_on_a_slow_link_does_not_leave_the_third_learner_out(monkeypatch)
 
 
 @pytest.mark.costly
+@pytest.mark.parametrize(("seconds", "latency"), [([0.3, 0.1, 0.1], 0.1), ([0.1, 0.1, 0.1], 0.09)])
+def test_a_learner_that_is_declined_again_and_again_gets_its_average(monkeypatch, seconds, latency):
+    """A message takes about a step. If nobody insisted, a learner would wait for up to 26."""
+    for seed in range(3):
+        job = Job(monkeypatch, seed, "none", seconds, lambda *_: (1e9, latency))
+        job.run(40)
+        for learner in job.living:
+            averages = [at for at in learner.network.averaged_at if at > 4]
+            assert max(b - a for a, b in pairwise([*averages, job.now])) < 1.3, seed
+
+
+@pytest.mark.costly
 def test_distant_learners_do_not_keep_declining_each_other(monkeypatch):
-    """A message takes five steps. They average 309 times, and only 270 times if each invites whom it has declined."""
+    """A message takes five steps. They average 415 times, and about 300 times if nobody insists."""
     counts = []
     for seed in range(3):
         job = Job(monkeypatch, seed, "none", [0.1] * 4, lambda *_: (1e9, 0.5))
         job.run(60)
         counts.append(sum(len(learner.network.averaged_at) for learner in job.living))
-    assert sum(counts) > 290, counts
+    assert sum(counts) > 390, counts
 
 
 @pytest.mark.costly

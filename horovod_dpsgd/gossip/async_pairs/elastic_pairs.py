@@ -6,7 +6,8 @@ stale. An answer is kept until its receipt arrives, so that an exchange can be f
 If two learners send each other whole copies at the same moment, each request is the other's answer. Over a slow link
 they always do, since an answer that is a whole transfer newer than its request would set its sender back by half of
 the training in between. So a learner sends only an invitation, which a partner accepts if it is free, or declines.
-It then invites that learner next: two that become free together could otherwise leave a third one out for long.
+Two that become free together could leave a third one out for long. So a learner that was declined invites again in
+its next step, and after `PATIENCE` refusals a busy partner accepts too.
 """
 
 from __future__ import annotations
@@ -52,9 +53,10 @@ INVITATION = "invitation"
 ACCEPTANCE = "acceptance"
 RECEIPT = "receipt"
 REMINDER = "reminder"
+PATIENCE = 2  # declined invitations in a row, after which a learner insists
 FIELDS: dict[str, dict[str, type]] = {  # that each kind of message must have
     REQUEST: {"number": int, "about": list, "coding": dict},
-    INVITATION: {"number": int, "about": list, "coding": dict},
+    INVITATION: {"number": int, "about": list, "coding": dict, "insists": bool},
     PROBE: {"sent_at": float},
     ECHO: {"sent_at": float, "held": float, "bytes": int},
     **{kind: {"number": int} for kind in (ANSWER, ACCEPTANCE, RECEIPT, REMINDER)},
@@ -233,7 +235,7 @@ class PairLinks(PairProtocol[Process]):
         self._peers: dict[Process, Peer] = {}
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
-        self._declined: int | None = None  # whose invitation came last during a transfer
+        self._declined_by: list[int | None] = []  # since the last average
         self._absent_since: tuple[float, int] | None = None  # the time and the job's step
         self._answers = _unconfirmed.setdefault(self._network, {})
         self._network.handlers[PAIR] = self._enqueue
@@ -324,13 +326,11 @@ class PairLinks(PairProtocol[Process]):
         """
         with self._lock:
             place, self._due_partner, training = self._due_partner, None, self._network.training()
+            if place is None and self._declined_by:
+                place = self._declined_by[-1]
             if place not in training or not self._may_give():
                 return
             partner = self._process(training[place])
-            if self._tier(partner) and self._declined in training:
-                declined = self._process(training[self._declined])
-                if self._is_free_for(declined):
-                    place, partner, self._declined = self._declined, declined, None
             self._ask(partner, **self._about())
             if self._tier(partner) == 0:
                 self._neighbor = place
@@ -403,7 +403,8 @@ class PairLinks(PairProtocol[Process]):
 
     def _request(self, partner: Process, header: Header) -> None:
         if header["coding"]["kind"] != SHARE and not self.coding.is_auto and (tier := self._tier(partner)):
-            header = header | {"kind": INVITATION, "number": next(self._numbers)}
+            insists = len(self._declined_by) >= PATIENCE
+            header = header | {"kind": INVITATION, "number": next(self._numbers), "insists": insists}
             self._requests[partner] = PendingRequest(header, None, tier, time.monotonic())
             self._send(partner, header)
         else:
@@ -411,14 +412,11 @@ class PairLinks(PairProtocol[Process]):
 
     def _answer_invitation(self, partner: Process, header: Header) -> None:
         has_invited = partner in self._requests and self._requests[partner].header["kind"] == INVITATION
-        is_free = has_invited or (not self._is_settling and self._is_free_for(partner))
+        # With three averages at once, the corrections would overshoot
+        has_room = header["insists"] and len(self._awaited()) < 2 and partner not in self._requests
+        is_free = has_invited or (not self._is_settling and (has_room or self._is_free_for(partner)))
         is_accepted = is_free and self._may_give() and header["about"] == self._about()["about"]
         self._send(partner, {"kind": ACCEPTANCE if is_accepted else ANSWER, "number": header["number"]})
-        # If learners that only await an answer did that too, a ring of them would decline each other back and forth
-        if not is_free and any(request.message for request in self._requests.values()):
-            self._declined = partner[0]
-        elif is_free and self._declined == partner[0]:
-            self._declined = None
         if is_accepted:
             super()._request(partner, self._about() | {"coding": header["coding"]})
 
@@ -464,8 +462,11 @@ class PairLinks(PairProtocol[Process]):
         elif header["kind"] != RECEIPT:
             request = self._requests.get(partner)
             self._receive(partner, header, payload, arrived_at)
-            if request and header["kind"] == ANSWER and len(payload) and partner not in self._requests:
-                self._follow_up(partner, request, payload)
+            if request and header["kind"] == ANSWER and partner not in self._requests:
+                if len(payload):
+                    self._follow_up(partner, request, payload)
+                elif request.header["kind"] == INVITATION:
+                    self._declined_by.append(partner[0])
         elif number == header["number"]:
             del self._answers[partner]
         if header["kind"] == ANSWER and len(payload):
@@ -494,6 +495,7 @@ class PairLinks(PairProtocol[Process]):
 
     def _correct(self, header: Header, own: Sent, payload: Tensor) -> None:
         super()._correct(header, own, payload)
+        self._declined_by.clear()
         self.end_reunion()
         self._network.note_average(self.coding.codec(header["coding"]).distance(own.payload, payload))
 
