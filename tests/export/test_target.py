@@ -68,6 +68,15 @@ def test_a_single_file_and_its_folder_are_protected(tmp_path, name):
     assert texts(tmp_path, "[!.]*") == {"model.pt": "2", "model-files/usage.py": "2"}
 
 
+def test_two_formats_of_a_run_share_their_folder_and_are_moved_aside_together(tmp_path):
+    for name in ("model.safetensors", "model.pt", "model.safetensors"):
+        export(tmp_path / name, {name: "a", "model-files/usage.py": name})
+    of_a = {"model.safetensors": "a", "model.pt": "a", "model-files/usage.py": "model.safetensors"}
+    assert texts(tmp_path, "[!.]*") == of_a
+    export(tmp_path / "model.pt", {"model.pt": "b"}, "b")
+    assert texts(tmp_path, "[!.]*") == {"model.pt": "b"} | {f"model-earlier-1/{name}": of_a[name] for name in of_a}
+
+
 @pytest.mark.parametrize(("name", "folder"), [("model", "model/"), ("model.pt", "")])
 def test_the_export_of_another_run_is_moved_aside_whole(tmp_path, name, folder):
     export(tmp_path / name, {"model.pt": "a", "model-files/usage.py": "a"})

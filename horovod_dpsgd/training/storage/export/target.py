@@ -54,7 +54,8 @@ class Target:
 
     @property
     def _record(self) -> Path:
-        return self._root / (f".{self.path.name}{RECORD}" if self.is_single_file else RECORD)
+        """model.pt and model.safetensors share their folder, and so their record."""
+        return self._root / (f".{self.folder.name}{RECORD}" if self.is_single_file else RECORD)
 
     def _read_record(self) -> dict[str, Any]:
         record = read_json(self._record) if self._record.exists() else None
@@ -113,7 +114,10 @@ class Target:
 
         if self.holds_own_export():
             for name in own - digests.keys():
-                (self._root / name).unlink()
+                if self.is_single_file and name.parent == Path():  # the weights in another format
+                    digests[name] = sha256(self._root / name)
+                else:
+                    (self._root / name).unlink()
         elif own:
             self._set_aside(own)
         if self.is_single_file and (root / self.folder.name).exists():  # as a whole, so that a private one stays so
