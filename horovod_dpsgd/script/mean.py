@@ -42,6 +42,7 @@ def averaged(participant: Participant, others: Iterable[Weights], keeps_mean: bo
                 for other in together:
                     for buffers in other.usage.buffer_broadcasts:
                         buffers.broadcast()
+            until_done.enter_context(participant.edit_detector.ignoring_writes())
             for other in together:
                 until_done.enter_context(schedule_free.evaluating(other.algorithm.optimizer))
                 until_done.enter_context(other.usage.averaging())

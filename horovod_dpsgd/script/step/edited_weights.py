@@ -5,7 +5,8 @@ after each step, is part of training.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from enum import Enum, auto
 from itertools import count
 from typing import NamedTuple
@@ -16,15 +17,27 @@ from torch import Tensor, nn
 from horovod_dpsgd.gossip.exchange import ROUNDING
 from horovod_dpsgd.job.learners import Learners
 from horovod_dpsgd.pytorch.samples import Sample, view
+from horovod_dpsgd.pytorch.tensors import version
 from horovod_dpsgd.script.observer import StepObserver
 
 
-class Edit(Enum):
+class Extent(Enum):
     """How much of a tensor's sample has changed."""
 
     NONE = auto()
     SOME = auto()
-    ALL = auto()
+    MOST = auto()  # not all: a weight near zero may stay within the rounding on one rank only
+
+
+class Edit(NamedTuple):
+    """What a rank has done to a tensor.
+
+    Attributes:
+        writes: PyTorch's count of them, if the sample has changed. It tells a load from a change that all ranks make.
+    """
+
+    extent: Extent = Extent.NONE
+    writes: int = 0
 
 
 type Edits = dict[int, Edit]  # by the id of the tensor
@@ -41,13 +54,14 @@ class _Described(NamedTuple):
 class EditDetector(StepObserver):
     """Keeps a sample of a model's weights from the last step of any of its optimizers.
 
-    PyTorch's count of writes would miss those to `p.data`, and include those that the script has undone.
+    PyTorch's count of writes alone would miss those to `p.data`, and include those that the script has undone.
     """
 
     def __init__(self) -> None:
         self._watched: dict[int, list[Tensor]] = {}  # by the id of their optimizer
         self._samples: list[Sample] = []  # one for each device
         self._left: list[tuple[Sequence[Tensor], list[int], Tensor]] = []  # of each: its tensors, sizes and numbers
+        self._versions: dict[int, int] = {}  # by the id of the tensor
 
     def watch(self, optimizer: torch.optim.Optimizer, weights: Iterable[Tensor]) -> None:
         """Compare these weights from the next step on, instead of the earlier ones of that optimizer."""
@@ -65,19 +79,36 @@ class EditDetector(StepObserver):
 
     def end_step(self) -> None:
         self._left = []
+        self._versions = self._present_versions()
         for sample in self._samples:
             numbers = sample.copy()
             self._left.append((sample.tensors, sample.sizes, numbers))
+
+    def _present_versions(self) -> dict[int, int]:
+        return {id(p): version(p) for sample in self._samples for p in sample.tensors}
+
+    @contextmanager
+    def ignoring_writes(self) -> Iterator[None]:
+        """Do not count the writes of a block that restores the weights, such as `averaged()`."""
+        before = self._present_versions()
+        try:
+            yield
+        finally:
+            after = self._present_versions()
+            for key in self._versions.keys() & before.keys() & after.keys():
+                self._versions[key] += after[key] - before[key]
 
     def end(self) -> None:
         self._make_samples()  # the present ones' views would keep the weights' memory after `model.cpu()`
 
     def edits(self) -> Edits:
         """Return what this rank has done to each of the weights since the last step."""
-        edits = dict.fromkeys(self._weights(), Edit.NONE)
+        edits = dict.fromkeys(self._weights(), Edit())
         for tensors, sizes, numbers in self._left:
             for p, before in zip(tensors, numbers.cpu().split(sizes), strict=True):
-                edits[id(p)] = _edit(before, view(p).cpu())
+                extent = _extent(before, view(p).cpu())
+                if extent is not Extent.NONE:
+                    edits[id(p)] = Edit(extent, version(p) - self._versions[id(p)])
         return edits
 
 
@@ -104,13 +135,13 @@ def _by_name(model: nn.Module, tensors: list[Tensor]) -> dict[str | int, Tensor]
     return {names.get(id(t)) or next(numbers): t for t in tensors}
 
 
-def _edit(before: Tensor, now: Tensor) -> Edit:
+def _extent(before: Tensor, now: Tensor) -> Extent:
     """Rounding does not count: a schedule-free optimizer's `eval()` and `train()` leave some."""
     if before.shape != now.shape:
-        return Edit.ALL
+        return Extent.MOST
     before = before.double()
     size = float(before.nan_to_num(0, 0, 0).norm())
     is_same = torch.isclose(before, now.double(), rtol=0, atol=ROUNDING * size, equal_nan=True)
     if is_same.all():
-        return Edit.NONE
-    return Edit.SOME if is_same.any() else Edit.ALL
+        return Extent.NONE
+    return Extent.MOST if is_same.float().mean() < 1 / 4 else Extent.SOME

@@ -254,6 +254,21 @@ def edited_weights():
         module[0].weight.data.clamp_(-0.1, 0.1)
         return []
 
+    def load_after_a_decay_on_all(module, best):
+        decay(module)
+        return load(module, best)
+
+    def load_inside_averaged(module, best):
+        decay(module)
+        with optimizer.averaged():
+            load(module, best)
+        return []
+
+    @torch.no_grad()
+    def decay(module):
+        for p in module.parameters():
+            p.mul_(0.9)
+
     def try_and_restore(module, best):
         own = tensors_of(module)
         load(module, best)
@@ -263,14 +278,22 @@ def edited_weights():
     def tensors_of(module):
         return {name: t.detach().clone() for name, t in (*module.named_parameters(), *module.named_buffers())}
 
-    for edit in (load, prune, drop_head, clamp_on_all, try_and_restore):
+    for edit in (
+        load,
+        prune,
+        drop_head,
+        clamp_on_all,
+        load_after_a_decay_on_all,
+        load_inside_averaged,
+        try_and_restore,
+    ):
         model, optimizer = make(topology="matching")
         best = tensors_of(model.module)
         train(model, optimizer, 3)
         kept = edit(model.module, best)
         own = tensors_of(model.module)
         means = {name: job.mean(t) for name, t in own.items() if t.is_floating_point() and name not in kept}
-        if RANK == 0:
+        if RANK == 0 and edit is not load_inside_averaged:  # after that block, it is a checkpoint of its own weights
             torch.testing.assert_close(dict(model.module.state_dict()), own | means, msg=edit.__name__)
         dist.barrier()
         optimizer.close()
