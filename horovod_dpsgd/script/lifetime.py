@@ -47,7 +47,7 @@ def close(participant: Participant) -> None:
     has_ended = participant.job.has_ended
     if not has_ended:
         participant.discard_gradients(is_last=True)
-    edits = participant.edit_detector.edits()  # leaving may still add a partner's average
+    edits = participant.edit_detector.edits(algorithm.model)  # leaving may still add a partner's average
     participant.leave()
     is_last = not participant.of_model()
     if isinstance(algorithm, Decentralized) and participant.state_sync.weights_may_differ and not has_ended:

@@ -62,11 +62,18 @@ class EditDetector(StepObserver):
         self._samples: list[Sample] = []  # one for each device
         self._left: list[tuple[Sequence[Tensor], list[int], Tensor]] = []  # of each: its tensors, sizes and numbers
         self._versions: dict[int, int] = {}  # by the id of the tensor
+        self._frozen: dict[str, Tensor] = {}  # by name: a sample of each other parameter, which is taken only once
 
-    def watch(self, optimizer: torch.optim.Optimizer, weights: Iterable[Tensor]) -> None:
-        """Compare these weights from the next step on, instead of the earlier ones of that optimizer."""
-        self._watched[id(optimizer)] = list(weights)
+    def watch(self, optimizer: torch.optim.Optimizer, model: nn.Module, trained: Iterable[Tensor]) -> None:
+        """Compare the model's `trained` weights from the next step on, instead of that optimizer's earlier ones."""
+        ids = set(map(id, trained))
+        self._watched[id(optimizer)] = [p for p in model.parameters() if id(p) in ids]
         self._make_samples()
+        self._frozen = {name: view(p).to("cpu", copy=True) for name, p in self._others_of(model).items()}
+
+    def _others_of(self, model: nn.Module) -> dict[str, Tensor]:
+        watched = self._weights()
+        return {name: p for name, p in model.named_parameters() if id(p) not in watched and not p.is_meta}
 
     def _weights(self) -> dict[int, Tensor]:
         return {id(p): p for weights in self._watched.values() for p in weights}
@@ -101,9 +108,15 @@ class EditDetector(StepObserver):
     def end(self) -> None:
         self._make_samples()  # the present ones' views would keep the weights' memory after `model.cpu()`
 
-    def edits(self) -> Edits:
-        """Return what this rank has done to each of the weights since the last step."""
+    def edits(self, model: nn.Module) -> Edits:
+        """Return what this rank has done to each trained weight since the last step.
+
+        A frozen one is listed if it has changed at any time, as when an adapter is merged into it.
+        """
         edits = dict.fromkeys(self._weights(), Edit())
+        for name, p in self._others_of(model).items():
+            if name in self._frozen and _extent(self._frozen[name], view(p).cpu()) is not Extent.NONE:
+                edits[id(p)] = Edit(Extent.SOME)
         for tensors, sizes, numbers in self._left:
             for p, before in zip(tensors, numbers.cpu().split(sizes), strict=True):
                 extent = _extent(before, view(p).cpu())
@@ -115,15 +128,16 @@ class EditDetector(StepObserver):
 def edited_alike(model: nn.Module, tensors: list[Tensor], edits: Edits, learners: Learners) -> list[Tensor]:
     """Return those tensors that all ranks still have, and have treated alike since the last step. Collective.
 
-    If that is less than half of rank 0's weights, a rank has loaded a model, and none is returned. A sample can miss
-    that in an embedding, and there is none of BatchNorm's statistics.
+    If the ranks have changed several tensors unlike each other, and fewer alike, one of them has loaded or pruned its
+    model. None is returned then: the samples miss sparse changes, and there are none of BatchNorm's statistics.
     """
     by_name = _by_name(model, tensors)
     own = {name: _Described(tuple(t.shape), str(t.dtype), edits.get(id(t))) for name, t in by_name.items()}
     first, *others = learners.gather(own)
     alike = {name for name, described in first.items() if all(other.get(name) == described for other in others)}
-    watched = {name for name, described in first.items() if described.edit}
-    if len(watched - alike) > len(watched & alike):
+    watched = {name for name in first if all(name in each and each[name].edit for each in (first, *others))}
+    changed_alike = {name for name in watched & alike if first[name].edit != Edit()}
+    if len(watched - alike) > max(1, len(changed_alike)):
         return []
     return [by_name[name] for name in first if name in alike]
 

@@ -196,7 +196,7 @@ class LoneSaves(StepObserver):
         exchanged = set(map(id, self._algorithm.exchanged()))
         weights = [p for p in model.parameters() if id(p) in exchanged or p.requires_grad]
         trained = [t for t in (*weights, *running_statistics(model)) if id(t) not in own and type(t.data) is Tensor]
-        return edited_alike(model, trained, self._edit_detector.edits(), self._lenders)
+        return edited_alike(model, trained, self._edit_detector.edits(model), self._lenders)
 
     def _lend_from_other_stream(self) -> None:
         """The script's own stream may be waiting for rank 0, in a collective call of NCCL."""

@@ -523,9 +523,7 @@ class Participant:
         self.skips.passes.note_new_parameters()
         self._late_changes = LateChanges(self.algorithm.parameters.parameters)
         if _are_whole_models_unlike(self.algorithm):
-            exchanged = set(map(id, self.algorithm.exchanged()))
-            weights = (p for p in self.algorithm.model.parameters() if id(p) in exchanged)
-            self.edit_detector.watch(self.replica.script_optimizer, weights)
+            self.edit_detector.watch(self.replica.script_optimizer, self.algorithm.model, self.algorithm.exchanged())
         for observer in self.observers:
             observer.note_new_exchange()
         self.is_published = False

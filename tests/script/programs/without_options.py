@@ -245,6 +245,17 @@ def edited_weights():
             module[0].weight.data[:32] = 0
         return ["0.weight"]
 
+    def prune_lightly(module, best):
+        if RANK == 0:
+            module[0].weight.data[0, 0] = module[3].weight.data[0, 0] = 0
+            module[1].weight.data[-1] = 0  # which its sample misses
+        return list(best)
+
+    def merge_into_frozen(module, best):
+        if RANK == 0:
+            module.frozen.data += 1
+        return ["frozen"]
+
     def drop_head(module, best):
         if RANK == 0:
             del module[3]
@@ -281,6 +292,8 @@ def edited_weights():
     for edit in (
         load,
         prune,
+        prune_lightly,
+        merge_into_frozen,
         drop_head,
         clamp_on_all,
         load_after_a_decay_on_all,
@@ -288,6 +301,7 @@ def edited_weights():
         try_and_restore,
     ):
         model, optimizer = make(topology="matching")
+        model.module.frozen = nn.Parameter(torch.ones(3), requires_grad=False)
         best = tensors_of(model.module)
         train(model, optimizer, 3)
         kept = edit(model.module, best)
