@@ -11,6 +11,7 @@ from horovod_dpsgd.headroom.jobs import ALGORITHMS, ShortRuns, fail, say
 from horovod_dpsgd.headroom.judgement import Outcome, of_recipe
 from horovod_dpsgd.headroom.ladder import Baseline, ladder
 from horovod_dpsgd.report.runs import Run, load
+from horovod_dpsgd.training.config import recipe_file
 from horovod_dpsgd.training.config.recipe import Recipe, is_model_file
 from horovod_dpsgd.training.storage.run_log import CONFIG, RESULT
 
@@ -75,7 +76,14 @@ class RecipeRuns(ShortRuns):
         recipe = ["--recipe", str(self.options.output / PILOT / CONFIG), *self._own_model, "--algo", algo]
         if algo == "ssgd":
             recipe += NO_MIXING
+        elif self._have_runs_rescaled():
+            recipe.append("--set=rescale_updates=true")
         return self._bare(name, *recipe, *argv, "--seed", str(seed), "--max-steps", str(steps), *HOLD_PEAK_LR)
+
+    def _have_runs_rescaled(self) -> bool:
+        """The runs of a search must be alike, and its stored pilot may lack what the others have."""
+        configs = self.options.output.glob(f"dpsgd-*/{CONFIG}")
+        return any(recipe_file.read(config)[0].get("rescale_updates") for config in configs)
 
     def _pilot(self) -> list[str]:
         """Return the command of the first run, which reads the recipe. The other runs use the config.yaml it writes."""

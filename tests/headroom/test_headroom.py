@@ -494,6 +494,15 @@ def test_every_command_is_one_that_training_takes(over, algo, recipe, tmp_path):
         assert value == pytest.approx(rung.value)
 
 
+@pytest.mark.parametrize("rescales", [False, True])
+def test_a_continued_search_rescales_as_its_earlier_runs_did(tmp_path, rescales):
+    earlier = tmp_path / "runs/dpsgd-lr0.1-seed0"
+    earlier.mkdir(parents=True)
+    (earlier / "config.yaml").write_text(f"format: 25\nrescale_updates: {rescales}")
+    runs = RecipeRuns(SearchOptions(str(tmp_path / "train.py"), (), "", tmp_path / "runs"))
+    assert ("--set=rescale_updates=true" in runs.command("name", "dpsgd", (), 0, 10)) == rescales
+
+
 def test_trials_name_the_model_file_of_the_pilot(pilot, tmp_path, monkeypatch):
     pilot.result["model"] = "my #1/net.py:make"
     monkeypatch.setattr(RecipeRuns, "_run", lambda *_: pilot)
