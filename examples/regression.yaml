@@ -5,6 +5,7 @@ model_options:
   width: 32
 
 optimizer: adam
+rescale_updates: true
 lr: 0.05
 decay: cosine
 batch_size: 64
