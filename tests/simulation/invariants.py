@@ -109,6 +109,8 @@ def one_writer(job):
     if job.plan.quorum == 1 and not job.struck <= {"kill", "exception", "divergence", "SIGTERM", "SIGUSR1"}:
         return
     failures = [script.process.ended_at for script in job.scripts if script.process.returncode]
+    # A learner that has diverged is away, as a dead one is, until it has taken another's state
+    failures += [join.time for join in job.history.joins if (join.script.diverged_at or math.inf) < join.time]
     for one, other in combinations(_blocks(job), 2):
         if one.saves and (one.inside.run, one.inside.step) == (other.inside.run, other.inside.step):
             is_over = (one.written_at or one.process.ended_at or now()) < other.inside.time
