@@ -128,7 +128,7 @@ def test_a_learner_that_is_declined_again_and_again_gets_its_average(monkeypatch
 
 @pytest.mark.costly
 def test_distant_learners_do_not_keep_declining_each_other(monkeypatch):
-    """A message takes five steps. They average 415 times, and about 300 times if nobody insists."""
+    """A message takes five steps. They average 405 times, and about 300 times if nobody insists."""
     counts = []
     for seed in range(3):
         job = Job(monkeypatch, seed, "none", [0.1] * 4, lambda *_: (1e9, 0.5))

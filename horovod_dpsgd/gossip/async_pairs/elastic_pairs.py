@@ -6,14 +6,15 @@ stale. An answer is kept until its receipt arrives, so that an exchange can be f
 If two learners send each other whole copies at the same moment, each request is the other's answer. Over a slow link
 they always do, since an answer that is a whole transfer newer than its request would set its sender back by half of
 the training in between. So a learner sends only an invitation, which a partner accepts if it is free, or declines.
-Two that become free together could leave a third one out for long. So a learner that was declined invites again in
-its next step, and after `PATIENCE` refusals a busy partner accepts too.
+Two that become free together could leave a third one out for long. So a learner that was declined invites another
+in its next step, and after `PATIENCE` refusals a busy partner accepts too.
 """
 
 from __future__ import annotations
 
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, partial
@@ -235,7 +236,7 @@ class PairLinks(PairProtocol[Process]):
         self._peers: dict[Process, Peer] = {}
         self._neighbor: int | None = None  # the last partner over a fast link
         self._due_partner: int | None = None  # whom the background thread has yet to ask
-        self._declined_by: list[int | None] = []  # since the last average
+        self._refusals = Counter[int | None]()  # of invitations since the last average, by place
         self._absent_since: tuple[float, int] | None = None  # the time and the job's step
         self._answers = _unconfirmed.setdefault(self._network, {})
         self._network.handlers[PAIR] = self._enqueue
@@ -326,8 +327,8 @@ class PairLinks(PairProtocol[Process]):
         """
         with self._lock:
             place, self._due_partner, training = self._due_partner, None, self._network.training()
-            if place is None and self._declined_by:
-                place = self._declined_by[-1]
+            if place is None and self._refusals:
+                place = min(training, key=self._rank_as_substitute, default=None)
             if place not in training or not self._may_give():
                 return
             partner = self._process(training[place])
@@ -336,6 +337,10 @@ class PairLinks(PairProtocol[Process]):
                 self._neighbor = place
             elif self._neighbor in training and self._tier(neighbor := self._process(training[self._neighbor])) == 0:
                 self._ask(neighbor, **self._about())
+
+    def _rank_as_substitute(self, place: int) -> tuple[int, int]:
+        """One that keeps declining may be evaluating. Near places spread the invitations, and often share a site."""
+        return self._refusals[place], abs(place - (self._network.status.place or 0))
 
     def _about(self) -> Header:
         """Return what must be equal on both partners. After an unfreezing or a resume it differs for a while."""
@@ -403,7 +408,7 @@ class PairLinks(PairProtocol[Process]):
 
     def _request(self, partner: Process, header: Header) -> None:
         if header["coding"]["kind"] != SHARE and not self.coding.is_auto and (tier := self._tier(partner)):
-            insists = len(self._declined_by) >= PATIENCE
+            insists = self._refusals.total() >= PATIENCE
             header = header | {"kind": INVITATION, "number": next(self._numbers), "insists": insists}
             self._requests[partner] = PendingRequest(header, None, tier, time.monotonic())
             self._send(partner, header)
@@ -466,7 +471,7 @@ class PairLinks(PairProtocol[Process]):
                 if len(payload):
                     self._follow_up(partner, request, payload)
                 elif request.header["kind"] == INVITATION:
-                    self._declined_by.append(partner[0])
+                    self._refusals[partner[0]] += 1
         elif number == header["number"]:
             del self._answers[partner]
         if header["kind"] == ANSWER and len(payload):
@@ -495,7 +500,7 @@ class PairLinks(PairProtocol[Process]):
 
     def _correct(self, header: Header, own: Sent, payload: Tensor) -> None:
         super()._correct(header, own, payload)
-        self._declined_by.clear()
+        self._refusals.clear()
         self.end_reunion()
         self._network.note_average(self.coding.codec(header["coding"]).distance(own.payload, payload))
 
