@@ -44,7 +44,8 @@ def test_the_example_learns_while_its_learners_are_killed(tmp_path, hosts):
 
 @pytest.mark.slow
 def test_the_example_of_fine_tuning_trains_through_the_death_of_a_rank(tmp_path):
-    weights_or_skip("distilbert/distilgpt2")
+    weights_or_skip(model := "distilbert/distilgpt2")
+    pytest.importorskip("transformers").AutoTokenizer.from_pretrained(model)  # the emulated hosts cannot download it
     printed = scene("fine_tune", sys.executable, tmp_path, 80)
     assert printed.count("ended by signal 9: a new learner starts") == 1
     ((before, after),) = re.findall(r"held-out loss (\S+) before, (\S+) after", printed)
