@@ -311,6 +311,7 @@ class ElasticRun(TrainingRun):
             needs_state = repair is Repair.FETCH_STATE
             keeps_weights &= self._joining.catch_up(needs_state, not needs_state and self._has_trained_apart())
             self._has_jumped = True  # it is too late for a checkpoint at this step
+            self.participant.state_sync.positions.note_jump(self.algorithm.step)  # a signal may still ask for one
         if repair and self._leader.call(Membership.fall_back):
             self._keep_own_weights()
         return keeps_weights

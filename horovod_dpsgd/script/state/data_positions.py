@@ -97,6 +97,11 @@ class DataPositions:
         self.most_per_step = max(batches, self.most_per_step)
         self.update(step)
 
+    def note_jump(self, step: int) -> None:
+        """Count the steps that this learner has skipped. Before its first step it does not know their batches."""
+        if self.per_step:
+            self.update(step)
+
     def update(self, step: int) -> None:
         """Add the steps that all have taken since the last update. Collective among the ranks of a learner."""
 
