@@ -100,7 +100,8 @@ class Lifecycle:
             self._record.set(records.HAS_STATE)
         self._exit_status = None  # the script has caught its SystemExit
         self.has_good_mean = False
-        self.parts.note_members(training.values())
+        if self._network.status.stage >= Stage.TRAINING:  # one that is still joining has no share in their result
+            self.parts.note_members(training.values())
         self.writer.note_step(training)
         self.writer.decide(self._has_result())
 
