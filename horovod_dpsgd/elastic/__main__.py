@@ -70,6 +70,10 @@ class Slot:
             self.restart_at = None
         return self.restart_at is None and self.learner.poll()
 
+    def is_beginning(self) -> bool:
+        """Return whether its learner is yet to start, or to get the state of a job."""
+        return self.restart_at is not None or not self.learner.record.get(records.HAS_STATE)
+
     def replace(self, max_restarts: int) -> str | None:
         """Plan a replacement for the learner that has ended, if it may have one. Returns the plan in words."""
         learner = self.learner
@@ -121,6 +125,7 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
     failure = 0
     has_finished = False
     is_done = False
+    cut_off: list[Slot] = []  # whose learners have left the result to another part of the job
     needed = max(args.min_learners or args.learners, args.quorum or 1) if args.places == args.learners else 0
     while slots:
         time.sleep(POLL_INTERVAL)
@@ -158,6 +163,15 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
                 slots.remove(slot)
                 if status == BAD_INPUT or has_own_failure or not has_finished:  # else the job did not need it
                     failure = status if status > 0 else 128 - status
+                if status == options.CUT_OFF and record.get(records.HAS_STATE):
+                    cut_off.append(slot)
+        if cut_off and not is_done and any(slot.is_beginning() for slot in slots):
+            say("new learners start for those that were cut off: the job may begin again, and would wait for them")
+            for slot in cut_off:
+                slot.restart_at = time.monotonic()
+            slots += cut_off
+            cut_off = []
+            failure = 0 if failure == options.CUT_OFF else failure
         are_too_few = 0 < len(slots) < needed and not is_done
         if are_too_few and not any(slot.learner.record.get(records.HAS_STATE) for slot in slots):
             say("too few learners are left to begin the job (--min-learners)")

@@ -17,6 +17,12 @@ COMMAND = ["-m", "tests.simulation"]
 QUICK_SEEDS, FIXED_SEEDS, NIGHTLY_SEEDS = 4, 54, 2000
 NIGHTLY_PARTS = 4  # so that the workers of `pytest -n` share the seeds
 SCENARIO_PARTS = 13
+FAULTS_BY_SEED = {  # none of them varies a scenario, so new scenarios do not change them
+    1479980474: "the job begins again, and waits for the place of a learner that was cut off",
+    1479980708: "the same in an asynchronous job with a quorum",
+    1479981388: "a learner that is still joining trains alone, and replaces the model of those that have finished",
+    1479980539: "a learner saves at a signal while it catches up, with its old position in the data",
+}
 
 
 def simulate(python, jobs, status=0):
@@ -30,6 +36,10 @@ def assert_all_hold(python, jobs):
 
 def test_quick_seeds(loaded_python):
     assert_all_hold(loaded_python, range(QUICK_SEEDS))
+
+
+def test_seeds_that_have_found_a_fault(loaded_python):
+    assert_all_hold(loaded_python, FAULTS_BY_SEED)
 
 
 @pytest.mark.slow  # test_quick_seeds is its short form
