@@ -27,6 +27,7 @@ class Extent(Enum):
     NONE = auto()
     SOME = auto()
     MOST = auto()  # not all: a weight near zero may stay within the rounding on one rank only
+    SINCE_START = auto()  # of a frozen tensor, which may have changed long before the last step
 
 
 class Edit(NamedTuple):
@@ -116,7 +117,7 @@ class EditDetector(StepObserver):
         edits = dict.fromkeys(self._weights(), Edit())
         for name, p in self._others_of(model).items():
             if name in self._frozen and _extent(self._frozen[name], view(p).cpu()) is not Extent.NONE:
-                edits[id(p)] = Edit(Extent.SOME)
+                edits[id(p)] = Edit(Extent.SINCE_START)
         for tensors, sizes, numbers in self._left:
             for p, before in zip(tensors, numbers.cpu().split(sizes), strict=True):
                 extent = _extent(before, view(p).cpu())
@@ -136,7 +137,7 @@ def edited_alike(model: nn.Module, tensors: list[Tensor], edits: Edits, learners
     first, *others = learners.gather(own)
     alike = {name for name, described in first.items() if all(other.get(name) == described for other in others)}
     watched = {name for name in first if all(name in each and each[name].edit for each in (first, *others))}
-    changed_alike = {name for name in watched & alike if first[name].edit != Edit()}
+    changed_alike = {name for name in watched & alike if first[name].edit.extent in (Extent.SOME, Extent.MOST)}
     if len(watched - alike) > max(1, len(changed_alike)):
         return []
     return [by_name[name] for name in first if name in alike]

@@ -256,6 +256,11 @@ def edited_weights():
             module.frozen.data += 1
         return ["frozen"]
 
+    def load_with_a_moving_average(module, best):
+        for index in range(6):  # as many as are trained
+            module.get_parameter(f"average{index}").data += RANK + 1
+        return load(module, best)
+
     def drop_head(module, best):
         if RANK == 0:
             del module[3]
@@ -294,6 +299,7 @@ def edited_weights():
         prune,
         prune_lightly,
         merge_into_frozen,
+        load_with_a_moving_average,
         drop_head,
         clamp_on_all,
         load_after_a_decay_on_all,
@@ -301,7 +307,8 @@ def edited_weights():
         try_and_restore,
     ):
         model, optimizer = make(topology="matching")
-        model.module.frozen = nn.Parameter(torch.ones(3), requires_grad=False)
+        for name in ("frozen", *(f"average{index}" for index in range(6))):
+            model.module.register_parameter(name, nn.Parameter(torch.ones(3), requires_grad=False))
         best = tensors_of(model.module)
         train(model, optimizer, 3)
         kept = edit(model.module, best)
