@@ -68,6 +68,13 @@ def test_a_single_file_and_its_folder_are_protected(tmp_path, name):
     assert texts(tmp_path, "[!.]*") == {"model.pt": "2", "model-files/usage.py": "2"}
 
 
+def test_files_of_two_runs_that_share_no_folder_stay_side_by_side(tmp_path):
+    for text in "12":
+        export(tmp_path / "model.pt", {"model.pt": f"a{text}"}, "a")
+        export(tmp_path / "model.safetensors", {"model.safetensors": f"b{text}"}, "b")
+    assert texts(tmp_path, "[!.]*") == {"model.pt": "a2", "model.safetensors": "b2"}
+
+
 def test_two_formats_of_a_run_share_their_folder_and_are_moved_aside_together(tmp_path):
     for name in ("model.safetensors", "model.pt", "model.safetensors"):
         export(tmp_path / name, {name: "a", "model-files/usage.py": name})

@@ -54,8 +54,11 @@ class Target:
 
     @property
     def _record(self) -> Path:
-        """model.pt and model.safetensors share their folder, and so their record."""
-        return self._root / (f".{self.folder.name}{RECORD}" if self.is_single_file else RECORD)
+        """model.pt and model.safetensors share their folder if they have one, and then their record too."""
+        if not self.is_single_file:
+            return self._root / RECORD
+        shared = self._root / f".{self.folder.name}{RECORD}"
+        return shared if self.folder.exists() or shared.exists() else self._root / f".{self.path.name}{RECORD}"
 
     def _read_record(self) -> dict[str, Any]:
         record = read_json(self._record) if self._record.exists() else None
@@ -130,11 +133,12 @@ class Target:
         target = self.path.resolve()
         place = free_name(target.with_suffix("") if self.is_single_file else target)
         source = self.folder if self.folder.is_dir() else self._root
+        replaced = self.path if self.path.exists() else self.folder
         place.mkdir(source.stat().st_mode & 0o777 | 0o700)
         for name in (*names, self._record.relative_to(self._root)):
             (place / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(self._root / name, place / name)
-        say(f"{self.path} was the export of another run, which is now in {place}")
+        say(f"{replaced} was the export of another run, which is now in {place}")
 
     def _would_lose(self, name: Path, digest: str | None) -> bool:
         """Return whether something else has this name. The `digest` of a folder is None."""
