@@ -7,7 +7,8 @@
 
 Each learner has its own process group. If one of its ranks dies, the whole learner restarts while the others train on.
 A learner is always restarted after SIGKILL or SIGTERM, up to --max-restarts times in a row after an error, and never
-after exit status 2 or 3. Status 0 ends the job. The command exits with status 0 only if the job has reached its end.
+after exit status 2 or 3, unless it was cut off and the job begins again. Status 0 ends the job.
+The command exits with status 0 only if the job has reached its end.
 
 The command forwards SIGUSR1, SIGUSR2 and SIGTERM (and SIGINT, as SIGTERM) to the learners it has started. Except after
 SIGUSR1, it then waits until they have saved a checkpoint and exited. Closing the terminal does not stop the job.
@@ -73,6 +74,11 @@ class Slot:
     def is_beginning(self) -> bool:
         """Return whether its learner is yet to start, or to get the state of a job."""
         return self.restart_at is not None or not self.learner.record.get(records.HAS_STATE)
+
+    def may_return(self, max_restarts: int) -> bool:
+        """Return whether its learner was cut off, and may have a replacement if the job begins again."""
+        was_cut_off = self.learner.status == options.CUT_OFF and self.learner.record.get(records.WAS_CUT_OFF)
+        return bool(was_cut_off) and self._failures <= max_restarts
 
     def replace(self, max_restarts: int) -> str | None:
         """Plan a replacement for the learner that has ended, if it may have one. Returns the plan in words."""
@@ -163,7 +169,7 @@ def supervise(slots: list[Slot], received: list[signal.Signals], args: argparse.
                 slots.remove(slot)
                 if status == BAD_INPUT or has_own_failure or not has_finished:  # else the job did not need it
                     failure = status if status > 0 else 128 - status
-                if status == options.CUT_OFF and record.get(records.HAS_STATE):
+                if slot.may_return(args.max_restarts):
                     cut_off.append(slot)
         if cut_off and not is_done and any(slot.is_beginning() for slot in slots):
             say("new learners start for those that were cut off: the job may begin again, and would wait for them")

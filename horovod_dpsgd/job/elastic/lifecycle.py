@@ -302,8 +302,13 @@ class Lifecycle:
         if self._record_failure():  # a replacement would wait forever for the learners that have exited
             reason = RESULT_NOT_WRITTEN
             status = BAD_INPUT
+        self._note_cut_off(status)
         log.error("learner %s stops at step %d: %s", self._network.status.place, self._network.status.step, reason)
         raise LeftOver(status)
+
+    def _note_cut_off(self, status: int) -> None:
+        if status == CUT_OFF and self._has_state:
+            self._record.set(records.WAS_CUT_OFF)
 
     # The end
 
@@ -338,6 +343,7 @@ class Lifecycle:
         self.probes.flush(self._network.peers.copy().values())
 
     def _exit(self, problem: str, status: int = RESTART) -> NoReturn:
+        self._note_cut_off(status)
         log.error("learner %d fails: %s", self._network.status.place, problem)
         self._let_others_hear()
         sys.stdout.flush()

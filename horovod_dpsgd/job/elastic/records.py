@@ -20,6 +20,7 @@ FOUND_JOB = "found-job"
 HAS_STATE = "has-state"
 HAS_TRAINED = "has-trained"
 FINISHED = "finished"
+WAS_CUT_OFF = "was-cut-off"  # after it had trained. A script may exit with the same status for its own reasons
 JOB_NAME = "job-name"
 RUN_ID = "run-id"  # only if the job has other launchers
 JOB_FAILED = "job-failed"
