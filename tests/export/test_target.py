@@ -75,6 +75,14 @@ def test_files_of_two_runs_that_share_no_folder_stay_side_by_side(tmp_path):
     assert texts(tmp_path, "[!.]*") == {"model.pt": "a2", "model.safetensors": "b2"}
 
 
+def test_a_file_is_still_replaced_after_another_export_has_made_the_folder_of_its_name(tmp_path):
+    export(tmp_path / "model.pt", {"model.pt": "a1"}, "a")
+    of_b = {"model.safetensors": "b", "model-files/usage.py": "b"}
+    export(tmp_path / "model.safetensors", of_b, "b")
+    export(tmp_path / "model.pt", {"model.pt": "a2"}, "a")
+    assert texts(tmp_path, "[!.]*") == {"model.pt": "a2"} | of_b
+
+
 def test_two_formats_of_a_run_share_their_folder_and_are_moved_aside_together(tmp_path):
     for name in ("model.safetensors", "model.pt", "model.safetensors"):
         export(tmp_path / name, {name: "a", "model-files/usage.py": name})

@@ -57,8 +57,10 @@ class Target:
         """model.pt and model.safetensors share their folder if they have one, and then their record too."""
         if not self.is_single_file:
             return self._root / RECORD
+        own = self._root / f".{self.path.name}{RECORD}"
         shared = self._root / f".{self.folder.name}{RECORD}"
-        return shared if self.folder.exists() or shared.exists() else self._root / f".{self.path.name}{RECORD}"
+        has_folder = self.folder.exists() or shared.exists()
+        return shared if has_folder and not own.exists() else own
 
     def _read_record(self) -> dict[str, Any]:
         record = read_json(self._record) if self._record.exists() else None
