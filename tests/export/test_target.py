@@ -1,5 +1,7 @@
 """An export replaces only what an earlier export of the same run has written."""
 
+import random
+import shutil
 from pathlib import Path
 
 import pytest
@@ -81,6 +83,50 @@ def test_a_file_is_still_replaced_after_another_export_has_made_the_folder_of_it
     export(tmp_path / "model.safetensors", of_b, "b")
     export(tmp_path / "model.pt", {"model.pt": "a2"}, "a")
     assert texts(tmp_path, "[!.]*") == {"model.pt": "a2"} | of_b
+
+
+def test_a_deleted_export_leaves_no_trace_in_later_ones(tmp_path):
+    export(tmp_path / "model.pt", {"model.pt": "a", "model-files/usage.py": "a"}, "a")
+    (tmp_path / "model.pt").unlink()
+    shutil.rmtree(tmp_path / "model-files")
+    for text in "12":
+        export(tmp_path / "model.pt", {"model.pt": f"b{text}"}, "b")
+        export(tmp_path / "model.safetensors", {"model.safetensors": f"c{text}"}, "c")
+    assert texts(tmp_path, "[!.]*") == {"model.pt": "b2", "model.safetensors": "c2"}
+
+
+def test_a_file_without_a_folder_leaves_the_folder_of_another_run_alone(tmp_path):
+    of_a = {"model.pt": "a", "model-files/usage.py": "a"}
+    export(tmp_path / "model.pt", of_a, "a")
+    export(tmp_path / "model.safetensors", {"model.safetensors": "b"}, "b")
+    assert texts(tmp_path, "[!.]*") == of_a | {"model.safetensors": "b"}
+
+
+def test_of_two_formats_without_a_folder_only_the_replaced_one_is_moved_aside(tmp_path):
+    for name, run in [("model.pt", "a"), ("model.safetensors", "a"), ("model.pt", "b")]:
+        export(tmp_path / name, {name: run}, run)
+    assert texts(tmp_path, "[!.]*") == {"model.pt": "b", "model.safetensors": "a", "model-earlier-1/model.pt": "a"}
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_no_order_of_exports_and_deletions_is_refused_or_loses_the_weights_of_another_run(tmp_path, seed):
+    rng = random.Random(seed)
+    for step in range(12):
+        name = rng.choice(["model.pt", "model.safetensors"])
+        run = rng.choice(["script 1", "script 2", "training 1", "training 2"])
+        files = {name: f"{run}, step {step}"}
+        if run.startswith("training"):
+            files |= {"model-files/usage.py": name, "model-files/classes.json": run}
+        before = texts(tmp_path, "model.*")
+        export(tmp_path / name, files, run)
+        is_update = before.get(name, "").startswith(run)
+        lost = set(before.values()) - set(texts(tmp_path, "model.*").values())
+        assert lost == ({before[name]} if is_update else set())
+        assert texts(tmp_path).items() >= files.items()
+        if rng.random() < 0.3:
+            (tmp_path / name).unlink()
+        if rng.random() < 0.3 and (tmp_path / "model-files").exists():
+            shutil.rmtree(tmp_path / "model-files")
 
 
 def test_two_formats_of_a_run_share_their_folder_and_are_moved_aside_together(tmp_path):

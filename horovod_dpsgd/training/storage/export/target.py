@@ -1,8 +1,8 @@
 """Put an export in its place, and replace nothing there but what an earlier export of the same run has written.
 
 An export is first made in a hidden folder, so a refusal or a failure leaves the target as it was. A hidden record holds
-the run's name and the SHA-256 of each file. So a file that the user has edited counts as theirs. The export of
-another run is moved to a folder beside the target, since it may be the last copy of that model.
+the run and the SHA-256 of each file. So a file that the user has edited counts as theirs. If the export of another run
+is in the way, it is moved to a folder beside the target, since it may be the last copy of that model.
 """
 
 import os
@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Any
+from typing import TypedDict
 
 from horovod_dpsgd.errors import UserError
 from horovod_dpsgd.system.files import free_name, move_folder, sha256, write_json
@@ -24,6 +24,16 @@ RECORD = ".horovod_dpsgd-export.json"
 # Files of the user that an export keeps in place of its base's, or that would change how it is read
 SETTINGS = ("LICENSE*", "NOTICE*", "*processor_config.json", *OPTIONAL)
 NAMED_FILES = 3  # in an error
+
+
+class Origin(TypedDict):
+    """What the record says of an exported file."""
+
+    run: str
+    sha256: str
+
+
+type Record = dict[Path, Origin]
 
 
 @dataclass(frozen=True)
@@ -54,21 +64,25 @@ class Target:
 
     @property
     def _record(self) -> Path:
-        """model.pt and model.safetensors share their folder if they have one, and then their record too."""
-        if not self.is_single_file:
-            return self._root / RECORD
-        own = self._root / f".{self.path.name}{RECORD}"
-        shared = self._root / f".{self.folder.name}{RECORD}"
-        has_folder = self.folder.exists() or shared.exists()
-        return shared if has_folder and not own.exists() else own
+        """model.pt and model.safetensors have the same folder, and so the same record."""
+        return self._root / (f".{self.path.stem}{RECORD}" if self.is_single_file else RECORD)
 
-    def _read_record(self) -> dict[str, Any]:
-        record = read_json(self._record) if self._record.exists() else None
-        return record if isinstance(record, dict) else {}
+    def _read_record(self) -> Record:
+        stored = read_json(self._record) if self._record.exists() else None
+        origins = stored.get("origins", {}) if isinstance(stored, dict) else {}
+        return {Path(name): origin for name, origin in origins.items()}
+
+    def _write_record(self, folder: Path, record: Record) -> None:
+        write_json(folder / self._record.name, {"origins": {str(name): origin for name, origin in record.items()}})
+
+    def _part(self, name: Path) -> Path:
+        """Return what a file is replaced with: a single file's weights stand alone, and a folder goes as a whole."""
+        return self._root / name.parts[0] if self.is_single_file else self.folder
 
     def holds_own_export(self) -> bool:
-        """Return whether the earlier export here, if there is one, is of this run."""
-        return self._read_record().get("run") == self.run
+        """Return whether an earlier export of this run is at `path`."""
+        record = self._read_record()
+        return any(origin["run"] == self.run for name, origin in record.items() if self._part(name) == self.path)
 
     @contextmanager
     def staged(self) -> Iterator[Path]:
@@ -92,21 +106,21 @@ class Target:
         except OSError as error:
             raise UserError(f"cannot write {self.path}: {error.strerror or error}") from error
 
-    def _unchanged_files(self) -> set[Path]:
-        """Return the names of the files that are as an earlier export has left them."""
-        recorded = {Path(name): digest for name, digest in self._read_record().get("files", {}).items()}
-        inside = [name for name in recorded if not name.is_absolute() and ".." not in name.parts]
-        return {name for name in inside if _has_digest(self._root / name, recorded[name])}
+    def _unchanged_files(self) -> Record:
+        """Return the files that are as an earlier export has left them."""
+        record = self._read_record()
+        inside = [name for name in record if not name.is_absolute() and ".." not in name.parts]
+        return {name: record[name] for name in inside if _has_digest(self._root / name, record[name]["sha256"])}
 
-    def _copy_users_settings(self, root: Path, own: set[Path]) -> dict[Path, str]:
+    def _copy_users_settings(self, root: Path, own: Record) -> dict[Path, str]:
         """Copy them into the staged folder, and return their SHA-256 by name."""
         paths = [path for pattern in SETTINGS for path in self.folder.glob(pattern) if path.is_file()]
-        names = {path.relative_to(self._root) for path in paths} - own
+        names = {path.relative_to(self._root) for path in paths} - own.keys()
         for name in names:
             copy_file(self._root / name, root / name)
         return {name: sha256(root / name) for name in names}
 
-    def _move_here(self, root: Path, own: set[Path], copies: dict[Path, str]) -> None:
+    def _move_here(self, root: Path, own: Record, copies: dict[Path, str]) -> None:
         unwanted = [name for name in copies if not (root / name).exists()]  # readers would prefer them to the export's
         for name, digest in copies.items():
             if _has_digest(root / name, digest):  # it stays the user's
@@ -117,30 +131,37 @@ class Target:
         if in_the_way or unwanted:
             raise UserError(self._refusal(sorted(in_the_way + unwanted)))
 
-        if self.holds_own_export():
-            for name in own - digests.keys():
-                if self.is_single_file and name.parent == Path():  # the weights in another format
-                    digests[name] = sha256(self._root / name)
-                else:
-                    (self._root / name).unlink()
-        elif own:
-            self._set_aside(own)
+        parts = {self._part(name) for name in digests}
+        replaced = {name for name in own if self._part(name) in parts}
+        for run in sorted({own[name]["run"] for name in replaced} - {self.run}):
+            self._set_aside({name: origin for name, origin in own.items() if origin["run"] == run}, replaced)
+        for name in replaced - digests.keys():
+            if own[name]["run"] == self.run:
+                (self._root / name).unlink()
         if self.is_single_file and (root / self.folder.name).exists():  # as a whole, so that a private one stays so
             move_folder(root / self.folder.name, self.folder)
         move_folder(root, self._root)
-        write_json(self._record, {"run": self.run, "files": {str(name): digest for name, digest in digests.items()}})
+        kept = {name: origin for name, origin in self._read_record().items() if self._part(name) not in parts}
+        written = {name: Origin(run=self.run, sha256=digest) for name, digest in digests.items()}
+        self._write_record(self._root, kept | written)
 
-    def _set_aside(self, names: set[Path]) -> None:
-        """Move an export to a new folder, which is as private as its own."""
+    def _set_aside(self, of_run: Record, replaced: set[Path]) -> None:
+        """Move the `replaced` files of a run to a new folder, which is as private as their own.
+
+        If the run has a folder here, all of its files go, since its weights in every format need that folder.
+        """
+        has_folder = any(self._part(name) == self.folder for name in of_run)
+        moved = {name: origin for name, origin in of_run.items() if has_folder or name in replaced}
         target = self.path.resolve()
         place = free_name(target.with_suffix("") if self.is_single_file else target)
         source = self.folder if self.folder.is_dir() else self._root
-        replaced = self.path if self.path.exists() else self.folder
         place.mkdir(source.stat().st_mode & 0o777 | 0o700)
-        for name in (*names, self._record.relative_to(self._root)):
+        for name in moved:
             (place / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(self._root / name, place / name)
-        say(f"{replaced} was the export of another run, which is now in {place}")
+        self._write_record(place, moved)
+        shown = self.path if Path(self.path.name) in moved else self.folder
+        say(f"{shown} was the export of another run, which is now in {place}")
 
     def _would_lose(self, name: Path, digest: str | None) -> bool:
         """Return whether something else has this name. The `digest` of a folder is None."""
