@@ -27,7 +27,7 @@ class Extent(Enum):
     NONE = auto()
     SOME = auto()
     MOST = auto()  # not all: a weight near zero may stay within the rounding on one rank only
-    SINCE_START = auto()  # of a frozen tensor, which may have changed long before the last step
+    UNKNOWN = auto()  # a frozen tensor has changed, but perhaps long before the last step
 
 
 class Edit(NamedTuple):
@@ -117,7 +117,7 @@ class EditDetector(StepObserver):
         edits = dict.fromkeys(self._weights(), Edit())
         for name, p in self._others_of(model).items():
             if name in self._frozen and _extent(self._frozen[name], view(p).cpu()) is not Extent.NONE:
-                edits[id(p)] = Edit(Extent.SINCE_START)
+                edits[id(p)] = Edit(Extent.UNKNOWN)
         for tensors, sizes, numbers in self._left:
             for p, before in zip(tensors, numbers.cpu().split(sizes), strict=True):
                 extent = _extent(before, view(p).cpu())
