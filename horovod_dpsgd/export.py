@@ -94,11 +94,18 @@ def _find_base(saved: SavedModel, target: Target) -> dict[str, base_files.Part]:
     of_adapter = model_folder.adapter_config(saved.run).get("base_model_name_or_path")  # the user may have moved it
     sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
     has_name_of_weights = output.name == "model.safetensors" or output.match("model*-of-*.safetensors")
-    folder = output.parent if has_name_of_weights else output
-    # A run from scratch reads only the configuration, so the weights beside that may be its own
-    if folder.resolve() in sources and base_layout.has_weights(folder) and not target.holds_own_export():
+    moves_weights = target.is_beside_other_run("model.safetensors")
+    folder = output.parent if has_name_of_weights or moves_weights else output
+    if folder.resolve() in sources and base_layout.has_weights(folder) and not _is_unread_export(folder, saved.run):
         raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
     return base
+
+
+def _is_unread_export(base: Path, run: Path) -> bool:
+    """Return whether the weights in a base's folder are an export, and the run has read only the configuration."""
+    folders = base, model_folder.files_beside(base / "model.safetensors")
+    is_export = any((folder / model_folder.USAGE).exists() for folder in folders)
+    return is_export and not base_files.has_read_weights(run)
 
 
 def _export(saved: SavedModel, output: Path, strips_prefix: bool, dtype: str | None = None) -> None:

@@ -127,8 +127,23 @@ def test_the_runs_processor_and_the_users_licence_stay(base, learners, tmp_path)
     assert [(model / name).read_text() for name in ("LICENSE", "preprocessor_config.json")] == ["mine", '{"size": 384}']
     (base / "model.safetensors").unlink()  # as for a run from scratch, which reads only the configuration
     assert "config.json" in refusal(exported, run, base)
-    for dtype in ("float32", "bfloat16"):
-        exported(run, base / "model.safetensors", "--dtype", dtype)
+
+
+def test_only_a_run_from_scratch_may_displace_an_export_in_the_folder_of_its_base(base, learners, tmp_path):
+    weights = base / "model.safetensors"
+    weights.unlink()
+    task = chat_task(base, model_options={"pretrained": False})
+    first, second = (train(task.recipe, task, learners, tmp_path / name) for name in ("first", "second"))
+    for dtype in ("bfloat16", "float32"):
+        exported(first, weights, "--dtype", dtype)
+    of_first = weights.read_bytes()
+
+    task = chat_task(base)
+    tuned = train(task.recipe, task, learners, tmp_path / "tuned")
+    for target in (weights, base / "model.pt"):
+        assert "is the base model" in refusal(exported, tuned, target)
+    exported(second, weights)
+    assert (base / "model-earlier-1/model.safetensors").read_bytes() == of_first
 
 
 def test_only_an_export_of_the_same_run_is_replaced(base, learners, tmp_path):

@@ -129,13 +129,14 @@ def test_no_order_of_exports_and_deletions_is_refused_or_loses_the_weights_of_an
             shutil.rmtree(tmp_path / "model-files")
 
 
-def test_two_formats_of_a_run_share_their_folder_and_are_moved_aside_together(tmp_path):
+def test_two_formats_of_a_run_share_their_folder_and_are_moved_aside_together(tmp_path, capsys):
     for name in ("model.safetensors", "model.pt", "model.safetensors"):
         export(tmp_path / name, {name: "a", "model-files/usage.py": name})
     of_a = {"model.safetensors": "a", "model.pt": "a", "model-files/usage.py": "model.safetensors"}
     assert texts(tmp_path, "[!.]*") == of_a
     export(tmp_path / "model.pt", {"model.pt": "b"}, "b")
     assert texts(tmp_path, "[!.]*") == {"model.pt": "b"} | {f"model-earlier-1/{name}": of_a[name] for name in of_a}
+    assert f"{tmp_path}/model-files, {tmp_path}/model.pt, {tmp_path}/model.safetensors" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(("name", "folder"), [("model", "model/"), ("model.pt", "")])

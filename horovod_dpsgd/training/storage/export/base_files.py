@@ -90,6 +90,15 @@ def find(run: Path) -> dict[str, Part]:
     return _originals(_names(keys))
 
 
+def has_read_weights(run: Path) -> bool:
+    """Return whether a run has started from its base's weights, and not from scratch."""
+    if model_folder.adapter_config(run):
+        return True
+    keys, _ = recipe_file.read(run / CONFIG)
+    is_pretrained_by_default = keys["task"] in ("passages", "whisper")
+    return bool(keys.get("model_options", {}).get("pretrained", is_pretrained_by_default))
+
+
 def _names(recipe: dict[str, Any]) -> dict[str, str]:
     """Return the name or folder of each part."""
     if not recipe["model"].startswith(PREFIX):

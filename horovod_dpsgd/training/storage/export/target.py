@@ -79,10 +79,10 @@ class Target:
         """Return what a file is replaced with: a single file's weights stand alone, and a folder goes as a whole."""
         return self._root / name.parts[0] if self.is_single_file else self.folder
 
-    def holds_own_export(self) -> bool:
-        """Return whether an earlier export of this run is at `path`."""
-        record = self._read_record()
-        return any(origin["run"] == self.run for name, origin in record.items() if self._part(name) == self.path)
+    def is_beside_other_run(self, weights: str) -> bool:
+        """Return whether another run has exported the file `weights`, which has the same folder as this single file."""
+        origin = self._read_record().get(Path(weights))
+        return self.is_single_file and origin is not None and origin["run"] != self.run
 
     @contextmanager
     def staged(self) -> Iterator[Path]:
@@ -160,8 +160,8 @@ class Target:
             (place / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.move(self._root / name, place / name)
         self._write_record(place, moved)
-        shown = self.path if Path(self.path.name) in moved else self.folder
-        say(f"{shown} was the export of another run, which is now in {place}")
+        listed = ", ".join(sorted({str(self._part(name)) for name in moved}))
+        say(f"the export of another run was in the way, and is now in {place}: {listed}")
 
     def _would_lose(self, name: Path, digest: str | None) -> bool:
         """Return whether something else has this name. The `digest` of a folder is None."""
