@@ -36,6 +36,7 @@ def test_after_a_partition_there_is_one_job(loaded_python, tmp_path, soak):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.parametrize("hosts", [1, 2])
 def test_the_example_learns_while_its_learners_are_killed(tmp_path, hosts):
     (accuracy,) = re.findall(r"accuracy (\S+) %", scene("example", sys.executable, tmp_path, hosts))
@@ -43,6 +44,7 @@ def test_the_example_learns_while_its_learners_are_killed(tmp_path, hosts):
 
 
 @pytest.mark.slow
+@pytest.mark.alone
 def test_the_example_of_fine_tuning_trains_through_the_death_of_a_rank(tmp_path):
     weights_or_skip(model := "distilbert/distilgpt2")
     pytest.importorskip("transformers").AutoTokenizer.from_pretrained(model)  # the emulated hosts cannot download it
