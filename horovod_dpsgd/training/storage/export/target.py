@@ -76,11 +76,14 @@ class Target:
         write_json(folder / self._record.name, {"origins": {str(name): origin for name, origin in record.items()}})
 
     def _part(self, name: Path) -> Path:
-        """Return what a file is replaced with: a single file's weights stand alone, and a folder goes as a whole."""
+        """Return the weights file or the folder to which `name` belongs. An export replaces each as a whole."""
         return self._root / name.parts[0] if self.is_single_file else self.folder
 
     def is_beside_other_run(self, weights: str) -> bool:
-        """Return whether another run has exported the file `weights`, which has the same folder as this single file."""
+        """Return whether another run has exported `weights`, a file with the target's stem and any suffix.
+
+        Both need the same folder, such as model-files/, so this export would move that file aside.
+        """
         origin = self._read_record().get(Path(weights))
         return self.is_single_file and origin is not None and origin["run"] != self.run
 
