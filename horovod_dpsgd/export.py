@@ -16,6 +16,7 @@ checkpoint, or of that of a step. Integer buffers are learner 0's.
 No file is replaced, unless an earlier export of the same run has written it. That of another run is moved aside.
 """
 
+import dataclasses
 import gc
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -75,7 +76,8 @@ def _export_merged(saved: SavedModel, output: Path, dtype: str | None) -> None:
         show(f"{saved.run} has no adapter to merge, so its model is exported as it is")
         _export(saved, output, strips_prefix=False, dtype=dtype)
         return
-    base = _find_base(saved, target)
+    base = base_files.find(saved.run)
+    target = _safe_target(saved.run, target, base)
     origin = f"{saved.origin}, merged into {adapter.get('base_model_name_or_path')}"
     with TemporaryDirectory() as scratch:
         weights = merged_model.merge(saved, saved.run, Path(scratch))
@@ -83,29 +85,23 @@ def _export_merged(saved: SavedModel, output: Path, dtype: str | None) -> None:
         _write(weights, {}, target, Path(scratch), origin, base, dtype)
 
 
-def _find_base(saved: SavedModel, target: Target) -> dict[str, base_files.Part]:
-    """Return the parts of the run's base model. Raises UserError if the export would mix with what the run needs."""
-    if saved.run is None:
-        return {}
+def _safe_target(run: Path, target: Target, base: dict[str, base_files.Part]) -> Target:
+    """Return `target` with the file that it must not move. Raises UserError if it would mix with a run or its base."""
     output = target.path
-    if output.resolve().is_relative_to((saved.run / model_folder.FOLDER).resolve()):
-        raise UserError(f"{saved.run / model_folder.FOLDER} holds the run's own files: choose another folder")
-    base = base_files.find(saved.run)
-    of_adapter = model_folder.adapter_config(saved.run).get("base_model_name_or_path")  # the user may have moved it
+    if output.resolve().is_relative_to((run / model_folder.FOLDER).resolve()):
+        raise UserError(f"{run / model_folder.FOLDER} holds the run's own files: choose another folder")
+    of_adapter = model_folder.adapter_config(run).get("base_model_name_or_path")  # the user may have moved it
     sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
     has_name_of_weights = output.name == "model.safetensors" or output.match("model*-of-*.safetensors")
-    moves_weights = target.is_beside_other_run("model.safetensors")
-    folder = output.parent if has_name_of_weights or moves_weights else output
-    if folder.resolve() in sources and base_layout.has_weights(folder) and not _is_unread_export(folder, saved.run):
-        raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
-    return base
-
-
-def _is_unread_export(base: Path, run: Path) -> bool:
-    """Return whether the weights in a base's folder are an export, and the run has read only the configuration."""
-    folders = base, model_folder.files_beside(base / "model.safetensors")
-    is_export = any((folder / model_folder.USAGE).exists() for folder in folders)
-    return is_export and not base_files.has_read_weights(run)
+    folder = output.parent if has_name_of_weights else output
+    if folder.resolve() in sources and base_layout.has_weights(folder):
+        if base_files.has_read_weights(run):
+            raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
+        # A run from scratch has read only the configuration, but other runs may need these weights
+        base_layout.refuse_preferred_weights(folder)
+    if output.parent.resolve() in sources and base_files.has_read_weights(run):
+        return dataclasses.replace(target, needed=output.parent / "model.safetensors")
+    return target
 
 
 def _export(saved: SavedModel, output: Path, strips_prefix: bool, dtype: str | None = None) -> None:
@@ -119,7 +115,11 @@ def _export(saved: SavedModel, output: Path, strips_prefix: bool, dtype: str | N
         left_out = {key.replace("_orig_mod.", ""): value for key, value in left_out.items()}
     elif any("_orig_mod." in key for key in weights):
         show("The keys are those of a compiled model. For a plain one, add --strip-compile-prefix")
-    _write(weights, left_out, target, saved.folder_of_code(), saved.origin, _find_base(saved, target), dtype)
+    base = {}
+    if saved.run:
+        base = base_files.find(saved.run)
+        target = _safe_target(saved.run, target, base)
+    _write(weights, left_out, target, saved.folder_of_code(), saved.origin, base, dtype)
 
 
 def _write(

@@ -141,9 +141,27 @@ def test_only_a_run_from_scratch_may_displace_an_export_in_the_folder_of_its_bas
     task = chat_task(base)
     tuned = train(task.recipe, task, learners, tmp_path / "tuned")
     for target in (weights, base / "model.pt"):
-        assert "is the base model" in refusal(exported, tuned, target)
+        assert "which the run still needs" in refusal(exported, tuned, target)
+    assert weights.read_bytes() == of_first
     exported(second, weights)
     assert (base / "model-earlier-1/model.safetensors").read_bytes() == of_first
+
+    of_second = weights.read_bytes()
+    shutil.rmtree(base / "model-files")  # then model.pt is in nobody's way
+    exported(tuned, base / "model.pt")
+    assert weights.read_bytes() == of_second
+    exported(second, weights)
+
+
+@pytest.mark.parametrize("name", ["pytorch_model.bin", "model-00001-of-00001.safetensors"])
+def test_a_run_from_scratch_does_not_hide_the_weights_of_its_base(base, learners, tmp_path, name):
+    weights = base / "model.safetensors"
+    weights.rename(base / name)
+    task = chat_task(base, model_options={"pretrained": False})
+    run = train(task.recipe, task, learners, tmp_path / "run")
+    exported(run, base / "model.pt")
+    assert name in refusal(exported, run, weights)
+    assert not weights.exists()
 
 
 def test_only_an_export_of_the_same_run_is_replaced(base, learners, tmp_path):

@@ -39,14 +39,19 @@ def check_target(files: Path, target: Path) -> None:
     """Raise UserError if a reader could take older weights in `target` for the model that `files` describe."""
     if not _is_of_transformers(files):
         return
+    refuse_preferred_weights(target)
+    for path in _matching(target, OTHER_WEIGHTS):
+        if path.name != "model.safetensors":
+            say(f"warning: {path} is no part of this export, and keeps its older weights")
+
+
+def refuse_preferred_weights(target: Path) -> None:
+    """Raise UserError if readers would disagree on whether to load a new model.safetensors or older weights."""
     for path in _matching(target, PREFERRED_WEIGHTS):
         raise UserError(
             f"{target} holds another model's weights, which some programs would read instead ({path.name}): "
             "choose a new folder. The export brings the base's other files along"
         )
-    for path in _matching(target, OTHER_WEIGHTS):
-        if path.name != "model.safetensors":
-            say(f"warning: {path} is no part of this export, and keeps its older weights")
 
 
 def has_weights(folder: Path) -> bool:

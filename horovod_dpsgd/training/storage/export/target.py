@@ -43,10 +43,12 @@ class Target:
     Attributes:
         path: A folder, or a single file, whose other files go to a folder beside it.
         run: A name that only the exported run has.
+        needed: A file beside `path` that the run needs. An export that would move it aside is refused.
     """
 
     path: Path
     run: str
+    needed: Path | None = None
 
     @property
     def is_single_file(self) -> bool:
@@ -78,14 +80,6 @@ class Target:
     def _part(self, name: Path) -> Path:
         """Return the weights file or the folder to which `name` belongs. An export replaces each as a whole."""
         return self._root / name.parts[0] if self.is_single_file else self.folder
-
-    def is_beside_other_run(self, weights: str) -> bool:
-        """Return whether another run has exported `weights`, a file with the target's stem and any suffix.
-
-        Both need the same folder, such as model-files/, so this export would move that file aside.
-        """
-        origin = self._read_record().get(Path(weights))
-        return self.is_single_file and origin is not None and origin["run"] != self.run
 
     @contextmanager
     def staged(self) -> Iterator[Path]:
@@ -136,8 +130,12 @@ class Target:
 
         parts = {self._part(name) for name in digests}
         replaced = {name for name in own if self._part(name) in parts}
-        for run in sorted({own[name]["run"] for name in replaced} - {self.run}):
-            self._set_aside({name: origin for name, origin in own.items() if origin["run"] == run}, replaced)
+        other_runs = sorted({own[name]["run"] for name in replaced} - {self.run})
+        displaced = [self._displaced(run, own, replaced) for run in other_runs]
+        if any(self._root / name == self.needed for moved in displaced for name in moved):
+            raise UserError(f"this would move {self.needed} aside, which the run still needs: choose another name")
+        for moved in displaced:
+            self._set_aside(moved)
         for name in replaced - digests.keys():
             if own[name]["run"] == self.run:
                 (self._root / name).unlink()
@@ -148,13 +146,17 @@ class Target:
         written = {name: Origin(run=self.run, sha256=digest) for name, digest in digests.items()}
         self._write_record(self._root, kept | written)
 
-    def _set_aside(self, of_run: Record, replaced: set[Path]) -> None:
-        """Move the `replaced` files of a run to a new folder, which is as private as their own.
+    def _displaced(self, run: str, own: Record, replaced: set[Path]) -> Record:
+        """Return the files of another run that must make way for the `replaced` ones.
 
         If the run has a folder here, all of its files go, since its weights in every format need that folder.
         """
+        of_run = {name: origin for name, origin in own.items() if origin["run"] == run}
         has_folder = any(self._part(name) == self.folder for name in of_run)
-        moved = {name: origin for name, origin in of_run.items() if has_folder or name in replaced}
+        return {name: origin for name, origin in of_run.items() if has_folder or name in replaced}
+
+    def _set_aside(self, moved: Record) -> None:
+        """Move these files to a new folder, which is as private as their own."""
         target = self.path.resolve()
         place = free_name(target.with_suffix("") if self.is_single_file else target)
         source = self.folder if self.folder.is_dir() else self._root
