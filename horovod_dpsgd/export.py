@@ -99,8 +99,10 @@ def _safe_target(run: Path, target: Target, base: dict[str, base_files.Part]) ->
             raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
         # A run from scratch has read only the configuration, but other runs may need these weights
         base_layout.refuse_preferred_weights(folder)
-    if output.parent.resolve() in sources and base_files.has_read_weights(run):
-        return dataclasses.replace(target, needed=output.parent / "model.safetensors")
+    movable = output.with_suffix(".safetensors") if target.is_single_file else output / "model.safetensors"
+    of_base = {(source / "model.safetensors").resolve() for source in sources}  # it may be a link to an export
+    if movable.resolve() in of_base and base_files.has_read_weights(run):
+        return dataclasses.replace(target, needed=movable)
     return target
 
 

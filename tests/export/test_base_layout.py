@@ -153,6 +153,20 @@ def test_only_a_run_from_scratch_may_displace_an_export_in_the_folder_of_its_bas
     exported(second, weights)
 
 
+@pytest.mark.parametrize(("first", "second"), [("out/model.safetensors", "out/model.pt"), ("out", "out")])
+def test_an_export_to_which_the_base_links_stays(base, learners, tmp_path, first, second):
+    (tmp_path / "out").mkdir()
+    task = chat_task(base)
+    exported(train(task.recipe, task, learners, tmp_path / "first"), tmp_path / first)
+    weights = base / "model.safetensors"
+    weights.unlink()
+    weights.symlink_to(tmp_path / "out/model.safetensors")
+    task = chat_task(base)
+    tuned = train(task.recipe, task, learners, tmp_path / "tuned")
+    assert "which the run still needs" in refusal(exported, tuned, tmp_path / second)
+    assert weights.exists()
+
+
 @pytest.mark.parametrize("name", ["pytorch_model.bin", "model-00001-of-00001.safetensors"])
 def test_a_run_from_scratch_does_not_hide_the_weights_of_its_base(base, learners, tmp_path, name):
     weights = base / "model.safetensors"

@@ -43,7 +43,7 @@ class Target:
     Attributes:
         path: A folder, or a single file, whose other files go to a folder beside it.
         run: A name that only the exported run has.
-        needed: A file beside `path` that the run needs. An export that would move it aside is refused.
+        needed: A file in or beside `path` that the run needs. An export that would move it aside is refused.
     """
 
     path: Path
