@@ -110,7 +110,7 @@ def one_writer(job):
         return
     failures = [script.process.ended_at for script in job.scripts if script.process.returncode]
     # A learner that has diverged is away, as a dead one is, until it has taken another's state
-    failures += [join.time for join in job.history.joins if (join.script.diverged_at or math.inf) < join.time]
+    failures += [join.time for join in job.history.joins if join.script.has_diverged_by(join.time)]
     for one, other in combinations(_blocks(job), 2):
         if one.saves and (one.inside.run, one.inside.step) == (other.inside.run, other.inside.step):
             is_over = (one.written_at or one.process.ended_at or now()) < other.inside.time
@@ -522,7 +522,7 @@ def _disturbances(job, until):
 
 
 def _has_healthy_member(mean):
-    return not all(script.diverged_at and script.diverged_at < mean.time for script in mean.members)
+    return not all(script.has_diverged_by(mean.time) for script in mean.members)
 
 
 def _has_everybody(job, mean):

@@ -243,6 +243,10 @@ class Script:
     def is_alive_at(self, time):
         return self.started_at <= time <= (self.process.ended_at or math.inf)
 
+    def has_diverged_by(self, time):
+        """The moment itself counts: the clock may stand still until a learner without links has its mean."""
+        return (self.diverged_at or math.inf) <= time
+
     # Faults
 
     def _reach(self, point):

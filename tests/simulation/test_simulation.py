@@ -1,15 +1,20 @@
 """The guarantees of an elastic job hold in simulated jobs, and each check can fail."""
 
 import datetime
+import math
 import sys
+from unittest.mock import Mock
 
 import pytest
+import torch
 from conftest import HUNG, run
 
 from simulation.__main__ import report_coverage
+from simulation.history import Mean
 from simulation.invariants import INVARIANTS
 from simulation.planted import BUGS
 from simulation.scenarios import SCENARIOS
+from simulation.script import Script
 
 pytestmark = pytest.mark.mpi
 
@@ -80,6 +85,17 @@ def test_an_invariant_that_rarely_applies_fails_the_run(capsys):
     assert report_coverage(applied, FIXED_SEEDS)
     assert not report_coverage(applied | {"one_writer": 1}, FIXED_SEEDS)
     assert capsys.readouterr().out.count("too rare") == 1
+
+
+@pytest.mark.parametrize(("diverged_at", "holds"), [(4.0, True), (5.0, True), (6.0, False), (None, False)])
+def test_a_mean_may_be_nan_once_its_only_member_has_diverged(monkeypatch, tmp_path, diverged_at, holds):
+    monkeypatch.setattr("simulation.script.current", Mock())
+    script = Script(Mock(), tmp_path)
+    script.diverged_at = diverged_at
+    nan = torch.tensor([math.nan])
+    mean = Mean(5.0, script, index=(), members=frozenset([script]), inputs={script: nan}, result=nan, furthest=1)
+    job = Mock(scripts=[script], history=Mock(means=[mean]))
+    assert all(is_right for is_right, _ in INVARIANTS["means_are_right"](job)) == holds
 
 
 def test_a_replay_repeats_every_packet(loaded_python, soak):
