@@ -433,6 +433,15 @@ def a_learner_that_has_stood_still_in_a_partition_gets_new_weights(job):
     assert not restarts(job) and has_most_training(job)
 
 
+LOST_ANSWER = fault("reset", "exchange", count=3, victim="same")
+
+
+@scenario(LOST_ANSWER, replace(LOST_ANSWER, kind="suspension", seconds=3), **FAST_PAIR)
+def the_lost_answer_of_a_learner_that_has_stood_still_since_is_not_sent_again(job):
+    errors = [step.after.model.error for script in job.scripts for step in script.steps if step.after.step > 25]
+    assert not restarts(job) and max(errors) < 0.05
+
+
 # A slow learner is cut off, and returns when the other is more than 40 steps ahead
 UNEQUAL_PAIR = FAST_PAIR | {"step_seconds": (0.04, 0.3)}
 SLOW_ONE_CUT_OFF = fault("partition", "batch", count=5, victim="other", seconds=4)

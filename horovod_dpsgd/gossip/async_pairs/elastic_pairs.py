@@ -44,7 +44,7 @@ from horovod_dpsgd.job.elastic.malformed import Malformed, field
 from horovod_dpsgd.job.elastic.mean import meet
 from horovod_dpsgd.job.elastic.membership import Membership
 from horovod_dpsgd.job.elastic.network import Network
-from horovod_dpsgd.job.elastic.peer import Peer, Stage
+from horovod_dpsgd.job.elastic.peer import Peer, Stage, WeightState
 from horovod_dpsgd.job.elastic.timeouts import SHORTEST_ABSENCE
 from horovod_dpsgd.parameters import FlatParameters
 from horovod_dpsgd.topology import Topology
@@ -352,6 +352,16 @@ class PairLinks(PairProtocol[Process]):
         is_training = self._network.status.stage == Stage.TRAINING and not self._network.has_reunited
         return is_training and self._is_published and not self._is_paused and self._network.status.has_good_weights
 
+    def _is_left_behind(self) -> bool:
+        """Return whether the job has gone far while this learner stood still.
+
+        It will drop its weights, and with them its half of any average. The partner's half would then keep no sum, and
+        would only add a difference of old weights to new ones.
+        """
+        network = self._network
+        has_missed_steps = bool(network.found_ahead) and not network.has_trained_apart(network.status.step)
+        return has_missed_steps or network.status.weights == WeightState.OUTDATED
+
     def _wait_for_answers(self) -> None:
         late: list[Peer] = []
 
@@ -458,7 +468,7 @@ class PairLinks(PairProtocol[Process]):
     def _dispatch(self, partner: Process, header: Header, payload: Tensor, arrived_at: float) -> None:
         number, answer = self._answers.get(partner, (None, NOTHING))
         if header["kind"] == REMINDER:
-            answer = answer if number == header["number"] else NOTHING
+            answer = answer if number == header["number"] and not self._is_left_behind() else NOTHING
             self._send(partner, {"kind": ANSWER, "number": header["number"]}, answer)
         elif header["kind"] == INVITATION:
             self._answer_invitation(partner, header)

@@ -108,6 +108,10 @@ class Network(Discovery):
         steps = [peer.status.step for peer in self.training().values()]
         return max(self.status.step, self._lost_steps[self.status.run_id], *steps)
 
+    def has_trained_apart(self, step: int) -> bool:
+        """Return whether this learner, now at `step`, has kept training since it lost a learner or was suspended."""
+        return step > max(self.suspended_at + self.tolerances.absence, self.parted_at + 1)
+
     def may_reconnect(self) -> bool:
         """Return whether a learner was lost so recently that its connections may only have been reset."""
         return time.monotonic() < self._lost_at + RECONNECTION

@@ -141,12 +141,8 @@ class AsynchronousRun(ElasticRun):
 
     def _has_trained_apart(self) -> bool:
         """Return True after a network partition, and False if this learner is new, or has stood still in it."""
-
-        def has_trained(membership: Membership) -> bool:
-            network = membership.network
-            return self.algorithm.step > max(network.suspended_at + self._stale, network.parted_at + 1)
-
-        return self._leader.call(has_trained) and self._leader.stage == Stage.TRAINING
+        has_trained = self._leader.call(lambda membership: membership.network.has_trained_apart(self.algorithm.step))
+        return has_trained and self._leader.stage == Stage.TRAINING
 
     def state_part(self, part: str, is_reduced: bool) -> dict[str, Any]:
         state = super().state_part(part, is_reduced) | {"counted": self._counted}
