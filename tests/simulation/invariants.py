@@ -99,13 +99,15 @@ def one_writer(job):
     """With a majority quorum, a mean has at most one writer. Without faults that holds for any quorum.
 
     After a learner has failed, the job may repeat a step and write its new mean, but never during the earlier write.
-    With any quorum, a smaller part of the job does not replace the final model of a larger one on a shared disk.
+    With any quorum, a smaller part of the job does not replace the final model of a larger one on a shared disk,
+    unless its own launcher has seen that one fail.
     """
     written = [block for block in _blocks(job) if block.written_at and block.furthest >= job.plan.steps]
     for earlier, later in combinations(sorted(written, key=lambda block: block.written_at), 2):
         one, other = (set(block.means[0].inputs) for block in (earlier, later))
         if job.plan.has_shared_disk and earlier.inside.run == later.inside.run and one.isdisjoint(other):
-            yield len(other) >= len(one), f"{len(other)} learner(s) replace the final model of {len(one)}"
+            report = f"{len(other)} learner(s) replace the final model of {len(one)}"
+            yield len(other) >= len(one) or _have_failed_beside(one, later), report
     if job.plan.quorum == 1 and not job.struck <= {"kill", "exception", "divergence", "SIGTERM", "SIGUSR1"}:
         return
     failures = [script.process.ended_at for script in job.scripts if script.process.returncode]
@@ -519,6 +521,13 @@ def _disturbances(job, until):
             if script.steps and script.steps[0].after.time < state.time:  # its last request may still be answered
                 times.append(min(until, max(state.time, job.faults_end_at) + IN_FLIGHT_SECONDS))
     return [time for time in times if time <= until]
+
+
+def _have_failed_beside(scripts, block):
+    """Return whether all these learners had failed before a block began, and on its host."""
+    processes = [script.process for script in scripts]
+    has_failed = (each.returncode and each.ended_at < block.inside.time for each in processes)
+    return all(has_failed) and {each.host for each in processes} == {block.process.host}
 
 
 def _has_healthy_member(mean):

@@ -442,6 +442,14 @@ def the_lost_answer_of_a_learner_that_has_stood_still_since_is_not_sent_again(jo
     assert not restarts(job) and max(errors) < 0.05
 
 
+@scenario(fault("suspension", "batch", count=30, seconds=9), hosts=(3,), meet=(0,), keywords=ASYNCHRONOUS,
+          checkpoint_every=1000, saves_in_loop=True, logs_every_step=True)  # fmt: skip
+def a_learner_writes_alone_after_the_others_of_its_host_have_failed(job):
+    (_, _, suspended), *_ = job.strikes
+    earlier, *_, last = sorted(final_writers(job), key=lambda script: script.blocks[-1].written_at)
+    assert earlier.process.returncode == 1 and last is suspended
+
+
 # A slow learner is cut off, and returns when the other is more than 40 steps ahead
 UNEQUAL_PAIR = FAST_PAIR | {"step_seconds": (0.04, 0.3)}
 SLOW_ONE_CUT_OFF = fault("partition", "batch", count=5, victim="other", seconds=4)
