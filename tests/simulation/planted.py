@@ -82,7 +82,7 @@ BUGS = {
     ),
     "forgotten_answer": Bug(
         "gossip.async_pairs.elastic_pairs:PairLinks._dispatch",
-        'answer if number == header["number"] and not self._is_left_behind() else NOTHING',
+        "answer if may_repeat else NOTHING",
         "NOTHING",
         "batches_count_once",
         "an_answer_that_a_reset_has_lost_is_sent_again",

@@ -325,7 +325,10 @@ def a_learner_whose_link_is_reset_while_it_catches_up_gets_new_weights(job):
         assert all(step.after.model.training > step.after.step - 3 for step in script.steps)
 
 
-@scenario(fault("reset", "exchange", count=3, victim="same"), **PAIR, **WITHOUT_STOPS, keywords=ASYNCHRONOUS)
+LOST_ANSWER = fault("reset", "exchange", count=3, victim="same")
+
+
+@scenario(LOST_ANSWER, **PAIR, **WITHOUT_STOPS, keywords=ASYNCHRONOUS)
 def an_answer_that_a_reset_has_lost_is_sent_again(job):
     assert not restarts(job) and len(job.scripts[0].blocks[0].means[0].inputs) == 2
 
@@ -431,9 +434,6 @@ def outdated_weights_begin_the_job_again_at_their_own_step_if_no_others_are_left
 @scenario(replace(SUSPENSION, kind="partition"), replace(SUSPENSION, kind="hang", seconds=4.5), **FAST_PAIR)
 def a_learner_that_has_stood_still_in_a_partition_gets_new_weights(job):
     assert not restarts(job) and has_most_training(job)
-
-
-LOST_ANSWER = fault("reset", "exchange", count=3, victim="same")
 
 
 @scenario(LOST_ANSWER, replace(LOST_ANSWER, kind="suspension", seconds=3), **FAST_PAIR)

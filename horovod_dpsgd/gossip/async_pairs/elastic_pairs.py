@@ -355,8 +355,8 @@ class PairLinks(PairProtocol[Process]):
     def _is_left_behind(self) -> bool:
         """Return whether the job has gone far while this learner stood still.
 
-        It will drop its weights, and with them its half of any average. The partner's half would then keep no sum, and
-        would only add a difference of old weights to new ones.
+        Such a learner will replace its weights, which undoes its side of an unfinished average. So its partner must not
+        finish that average either: it would add a difference of old weights to its current ones.
         """
         network = self._network
         has_missed_steps = bool(network.found_ahead) and not network.has_trained_apart(network.status.step)
@@ -468,7 +468,8 @@ class PairLinks(PairProtocol[Process]):
     def _dispatch(self, partner: Process, header: Header, payload: Tensor, arrived_at: float) -> None:
         number, answer = self._answers.get(partner, (None, NOTHING))
         if header["kind"] == REMINDER:
-            answer = answer if number == header["number"] and not self._is_left_behind() else NOTHING
+            may_repeat = number == header["number"] and not self._is_left_behind()
+            answer = answer if may_repeat else NOTHING
             self._send(partner, {"kind": ANSWER, "number": header["number"]}, answer)
         elif header["kind"] == INVITATION:
             self._answer_invitation(partner, header)
