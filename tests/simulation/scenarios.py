@@ -134,8 +134,8 @@ def the_majority_writes_if_the_first_learner_has_averaged_alone(job):
     assert [script.membership.place for script in final_writers(job)] == [1]
 
 
-@scenario(fault("reset", "last mean"), evaluation_seconds=3, has_shared_disk=False)
-def without_a_quorum_too_a_learner_that_has_reconnected_yields_to_the_majority(job):
+@scenario(fault("reset", "last mean"), has_shared_disk=False)
+def without_a_quorum_a_learner_that_has_averaged_alone_waits_to_reconnect_and_yields(job):
     assert [script.membership.place for script in final_writers(job)] == [1]
 
 

@@ -141,6 +141,7 @@ class Lifecycle:
         """
         may_write = not (self._is_aborted or self.better_run_id()) and (may_wait or self._has_quorum())
         if may_write:
+            self.writer.wait_for_majority()
             self.parts.read()
             self.check()
         is_first = self.writer.decide(may_write and self._has_result())

@@ -4,7 +4,8 @@ Each learner listens on a port of its own. On each host one of them also listens
 another takes over when this one dies. While a place is empty, learners connect to the rendezvous addresses. Every
 connection begins with greetings that list the learners that each side is linked to, and links to those are made next.
 This is how new learners find the job, and how its parts find each other after a network partition. The hosts of --meet
-may be gone, so learners also call every other host that has been in the job.
+may be gone, so learners also call every other host that has been in the job. While a rendezvous does not answer, a
+learner whose connection was reset is called at its own port.
 
 Both learners of a pair try to connect, and one direction is enough.
 """

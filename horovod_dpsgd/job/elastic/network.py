@@ -27,7 +27,7 @@ from horovod_dpsgd.job.elastic.monitoring import (
     newest_checkpoint,
     report,
 )
-from horovod_dpsgd.job.elastic.options import Options
+from horovod_dpsgd.job.elastic.options import Address, Options
 from horovod_dpsgd.job.elastic.peer import JobOutcome, Outbox, Peer, Stage, Status
 from horovod_dpsgd.job.elastic.timeouts import HEARTBEAT, RECONNECTION, WARM_UP, Tolerances
 from horovod_dpsgd.job.waiting import FIRST_WARNING, StallError
@@ -83,6 +83,7 @@ class Network(Discovery):
         self._download: DownloadMonitor | None = None
         self._launchers = set[Handshake]()  # see `_report_end`
         self._lost_at = -math.inf  # when the link to a learner that had trained last broke
+        self._reset: set[Address] = set()  # the lost learners that had not been silent, while they may reconnect
         self._lost_steps: Counter[int] = Counter()  # by run ID, the highest step of such a learner
         background.loop().call_soon_threadsafe(self._start)
 
@@ -307,8 +308,11 @@ class Network(Discovery):
         wants_place = self.status.place is None and not (is_listed or self.pending()) and bool(self._empty_places())
         known = len(self.peers) + len(self.pending()) + 1
         is_searching = secrets.randbelow(known * self._heartbeat_period()) < SEARCHERS
+        self._reset = self._reset - self.peers.keys() if self.may_reconnect() else set()
         if wants_place or (not is_complete and is_searching):
-            self._ask_all({*self._rendezvous_addresses, *self._absent_hosts()})
+            # A suspended learner keeps its host's rendezvous port, and does not answer there for the others
+            unlisted = {address for address in self._reset if self._rendezvous_of(address) in self._asking}
+            self._ask_all({*self._rendezvous_addresses, *self._absent_hosts(), *unlisted})
 
     def _empty_places(self) -> list[int]:
         taken = {self.status.place, *(peer.status.place for peer in self.peers.values())}
@@ -411,6 +415,8 @@ class Network(Discovery):
                 if peer.status.stage in (Stage.TRAINING, Stage.FINISHED):
                     self._lost_at, self.parted_at = time.monotonic(), self.status.step
                     self._lost_steps |= Counter({peer.status.run_id: peer.status.step})
+                    if peer.link.silent < self.options.silence:
+                        self._reset.add(peer.address)
                 peer.is_lost = True
                 self._remember_hosts([self._rendezvous_of(peer.address)])
                 if self.peers.get(peer.address) is peer:

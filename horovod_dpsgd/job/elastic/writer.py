@@ -80,7 +80,7 @@ class WriterRole:
         self._network = network
         self._members: list[Candidate] = []  # of the last step or mean
         self._quorum = 1  # that they need
-        self._partners: set[int] = set()  # the start times of the learners that this one has taken steps with
+        self._partners: dict[int, int | None] = {}  # the places of those that it has taken steps with, by start time
         self._others: dict[int, Peer] = {}  # the training learners at the last step or mean, by place
         self._first: Peer | None = None
         self._pending: PendingWrites = {}  # since the last step
@@ -100,7 +100,7 @@ class WriterRole:
         self._others = training
         self._members = [Candidate.of(status) for status in statuses]
         self._quorum = 1  # after a step the quorum is that of the links, which `Lifecycle` waits for
-        self._partners.update(status.born for status in statuses)
+        self._partners |= {status.born: status.place for status in statuses}
         self._end_writing()
 
     def _end_writing(self) -> None:
@@ -132,6 +132,22 @@ class WriterRole:
         is_first = may_write and place == network.status.place and network.status.stage >= Stage.TRAINING
         network.note(is_first=is_first)
         return is_first
+
+    def wait_for_majority(self) -> None:
+        """Give most of the job time to reconnect, if the last mean lacks it and this learner would write that mean.
+
+        If only their connections were reset, the others have taken a mean of their own, and write it.
+        """
+        network = self._network
+        places = set(self._partners.values())
+        if not self._has_averaged or 2 * len(self._members) >= len(places):
+            return
+
+        def is_settled() -> bool:
+            is_chosen = choose_writer(self._members, self._absent(), self._quorum) == network.status.place
+            return not (is_chosen and network.may_reconnect())
+
+        network.wait_for(is_settled, lambda: f"learner {network.status.place} waits for learners that may reconnect")
 
     def is_best_member(self) -> bool:
         """Return whether this learner has the best claim among those of the last step or mean."""
