@@ -161,6 +161,8 @@ class History:
 
     def _round_of_mean(self, real, network, kind, index, messages):
         self._job.reach("mean")
+        status = network.status
+        self._job.reach(f"{network.saving_what or 'script'} mean of learner {status.place} at step {status.step}")
         if any(len(message.payload) > 64 for message in messages.values()):
             self._job.reach("piece of the weights")
         round_ = real(network, kind, index, messages)

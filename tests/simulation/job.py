@@ -176,6 +176,7 @@ class Job(logging.Handler):
         on_host = [each for each in self.living() if self.hosts.index(each.process.host) == fault.victim]
         others = [each for each in self.living() if each is not script]
         by_name = {"same": [script], "other": others, "first": first, "any": self.living()}
+        by_name["rendezvous"] = [each for each in self.training() if len(each.membership.network._listeners) > 1]
         if not (victims := by_name.get(fault.victim, on_host)):
             return
         victim = scheduler.random.choice(victims)

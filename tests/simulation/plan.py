@@ -46,6 +46,7 @@ class Fault:
     """It strikes `delay` seconds after any learner has reached `point` for the `count`th time.
 
     victim: "same" for that learner, "other", "first" for the first learner, "any", or a host's number.
+        "rendezvous" is one that listens on its host's rendezvous port.
     seconds: for which it lasts.
     """
 

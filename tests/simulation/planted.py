@@ -123,9 +123,9 @@ BUGS = {
         "a_lost_last_block_is_repeated_from_the_checkpoint_before_it",
     ),
     "ignored_majority": Bug(
-        "job.elastic.writer:choose_writer",
-        "return None",
-        "pass",
+        "job.elastic.writer:WriterRole.decide",
+        "None if self._is_outranked(outsiders) else choose_writer(self._members, absent, self._quorum)",
+        "choose_writer(self._members)",
         "one_writer",
         "the_majority_writes_if_the_first_learner_has_averaged_alone",
     ),

@@ -109,7 +109,8 @@ class Lifecycle:
         self._exit_status = None
         training = self._network.training()
         places = {member.place for member in members}
-        self.parts.note_members(peer for place, peer in training.items() if place in places)
+        # A member that was lost at the very end of the mean has it too, and is no rival
+        self.parts.note_members(peer for place, peer in (self._known | training).items() if place in places)
         self.writer.note_mean(members, training, is_of_weights)
         self.writer.decide(self._has_result())
 

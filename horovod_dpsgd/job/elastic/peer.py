@@ -63,6 +63,7 @@ class Status(NamedTuple):
         link_kbits: In such a job, the kbit/s that its exchanges get with each place; 0 if that is not known.
         compute: The median seconds of its steps, without waiting.
         is_first, weights: See `writer` and `health`.
+        claim: Its last mean that lacked some learners, as the numbers of a `writer.Claim`.
         record: The name of its `records.Record`.
         writer_error: The step and a checksum of the last exception in writing. The checksum is 0 after a later success.
         run_id: The time at which its group started training. A partition keeps it.
@@ -120,6 +121,7 @@ class Status(NamedTuple):
     jumped: int = 0
     loaded_run: int = 0
     refusal: str = ""
+    claim: Sequence[int] = ()
 
     @property
     def trained_to(self) -> int:

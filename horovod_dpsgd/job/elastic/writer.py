@@ -34,6 +34,39 @@ class Candidate(NamedTuple):
         return cls(status.has_diverged, status.generation, status.place or 0, status.step)
 
 
+def _priority(group: Collection[Candidate]) -> tuple[int, int, int, int, int]:
+    """Return numbers by which groups sort: the one that writes comes first."""
+    best = min(group)
+    return -len(group), -max(each.step for each in group), int(best.is_broken), best.generation, best.place
+
+
+class Claim(NamedTuple):
+    """The contents of `Status.claim`: a mean, and the `_priority` of the group with which a learner has taken it.
+
+    Learners that have lost their links take the same mean in several groups. If each took all the others for one larger
+    group, nobody would write.
+
+    Attributes:
+        stop, calls: Of the `MeanIndex`.
+        is_broken, generation, place: Of the group's best member.
+    """
+
+    stop: int = 0
+    calls: int = 0
+    minus_size: int = 0
+    minus_step: int = 0
+    is_broken: int = 0
+    generation: int = 0
+    place: int = 0
+
+    @classmethod
+    def of(cls, status: Status) -> Claim:
+        return cls(*status.claim[: len(cls._fields)])
+
+    def is_for_same_mean(self, other: Claim | None) -> bool:
+        return other is not None and (self.stop, self.calls) == (other.stop, other.calls)
+
+
 def choose_writer(members: Collection[Candidate], absent: Collection[Candidate] = (), quorum: int = 1) -> int | None:
     """Return the place of the member that writes a mean, or None if none may.
 
@@ -43,11 +76,7 @@ def choose_writer(members: Collection[Candidate], absent: Collection[Candidate] 
     Args:
         absent: The learners that lack the mean.
     """
-
-    def priority(group: Collection[Candidate]) -> tuple[int, int, Candidate]:
-        return -len(group), -max(each.step for each in group), min(group)
-
-    if len(members) < quorum or (absent and priority(absent) < priority(members)):
+    if len(members) < quorum or (absent and _priority(absent) < _priority(members)):
         return None
     return min(members).place
 
@@ -79,6 +108,7 @@ class WriterRole:
     def __init__(self, network: Network) -> None:
         self._network = network
         self._members: list[Candidate] = []  # of the last step or mean
+        self._claim: Claim | None = None  # theirs, if it was a mean
         self._quorum = 1  # that they need
         self._partners: dict[int, int | None] = {}  # the places of those that it has taken steps with, by start time
         self._others: dict[int, Peer] = {}  # the training learners at the last step or mean, by place
@@ -99,6 +129,7 @@ class WriterRole:
                 statuses.append(peer.status)
         self._others = training
         self._members = [Candidate.of(status) for status in statuses]
+        self._claim = None
         self._quorum = 1  # after a step the quorum is that of the links, which `Lifecycle` waits for
         self._partners |= {status.born: status.place for status in statuses}
         self._end_writing()
@@ -123,11 +154,22 @@ class WriterRole:
         self._others = training
         if is_of_weights and not self._network.saving_what:  # the library's own saves do not count
             self._has_averaged = True
+        stop, calls, *_ = self._network.status.sent[MEAN]
+        self._claim = Claim(stop, calls, *_priority(members))
+        if len(members) < self._count_places():
+            self._network.set_status(claim=list(self._claim))
+            if self._outsiders():  # a learner that is lost gets the status when it reconnects
+                self._network.announce()
+
+    def _count_places(self) -> int:
+        return len(set(self._partners.values()))
 
     def decide(self, may_write: bool = True) -> bool:
         """Apply the rule to the last step or mean, and the present links. Return whether this one is first."""
         network = self._network
-        place = choose_writer(self._members, self._absent(), self._quorum)
+        outsiders = self._outsiders()
+        absent = [Candidate.of(each) for each in outsiders if not Claim.of(each).is_for_same_mean(self._claim)]
+        place = None if self._is_outranked(outsiders) else choose_writer(self._members, absent, self._quorum)
         self._first = None if place is None else self._others.get(place)
         is_first = may_write and place == network.status.place and network.status.stage >= Stage.TRAINING
         network.note(is_first=is_first)
@@ -139,31 +181,37 @@ class WriterRole:
         If only their connections were reset, the others have taken a mean of their own, and write it.
         """
         network = self._network
-        places = set(self._partners.values())
-        if not self._has_averaged or 2 * len(self._members) >= len(places):
-            return
+        may_be_result = self._has_averaged or network.saving_what == "final"
+        is_minority = 2 * len(self._members) < self._count_places()
+        is_chosen = choose_writer(self._members, quorum=self._quorum) == network.status.place
 
         def is_settled() -> bool:
-            is_chosen = choose_writer(self._members, self._absent(), self._quorum) == network.status.place
-            return not (is_chosen and network.may_reconnect())
+            return self._is_outranked(self._outsiders()) or not network.may_reconnect()
 
-        network.wait_for(is_settled, lambda: f"learner {network.status.place} waits for learners that may reconnect")
+        if may_be_result and is_minority and is_chosen:
+            network.wait_for(is_settled, lambda: f"learner {network.status.place} waits for others to reconnect")
 
     def is_best_member(self) -> bool:
         """Return whether this learner has the best claim among those of the last step or mean."""
         return choose_writer(self._members) == self._network.status.place
 
-    def _absent(self) -> list[Candidate]:
+    def _outsiders(self) -> list[Status]:
         """Return the former partners that are still linked, but took no part in the last step or mean."""
         with self._network.changed:
             linked = [peer.status for peer in self._network.peers.values()]
         places = {member.place for member in self._members}
-        absent = []
-        for status in linked:
-            was_partner = status.born in self._partners
-            if was_partner and status.stage >= Stage.TRAINING and status.place not in places:
-                absent.append(Candidate.of(status))
-        return absent
+        partners = [status for status in linked if status.born in self._partners]
+        return [status for status in partners if status.stage >= Stage.TRAINING and status.place not in places]
+
+    def _is_outranked(self, outsiders: list[Status]) -> bool:
+        """Return whether another group has taken the last mean too, and comes first."""
+        own = self._claim
+        if own is None:
+            return False
+        places = {member.place for member in self._members}
+        claims = [claim for claim in map(Claim.of, outsiders) if claim.is_for_same_mean(own)]
+        # Learners that have lost links in the mean may have other members, and yet rely on one of these
+        return any(claim < own and claim.place not in places for claim in claims)
 
     def note_read(self, is_first: bool) -> None:
         """Call it when the script reads `is_first`. The library repeats its own saves, so those reads do not count."""
