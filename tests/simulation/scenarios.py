@@ -139,6 +139,37 @@ def without_a_quorum_a_learner_that_has_averaged_alone_waits_to_reconnect_and_yi
     assert [script.membership.place for script in final_writers(job)] == [1]
 
 
+@scenario(fault("reset", "final mean of learner 0 at step 12", victim="same"), hosts=(3,), meet=(0,), latency=0.05,
+          checkpoint_every=1000, evaluates_last_step=False)  # fmt: skip
+def the_final_checkpoint_is_not_that_of_a_learner_that_has_averaged_alone(job):
+    assert [saved.by.membership.place for saved in job.history.checkpoints] == [1]
+
+
+RESET_IN_FIRST_BLOCK = fault("reset", "script mean of learner 0 at step 6", victim=0)
+
+
+def first_block_writers(job):
+    return [script.membership.place for script in job.scripts if script.blocks and script.blocks[0].written_at]
+
+
+@scenario(RESET_IN_FIRST_BLOCK, replace(RESET_IN_FIRST_BLOCK, victim=1), saves_in_loop=True)
+def one_learner_writes_if_each_has_averaged_alone(job):
+    assert all(len(script.blocks[0].means[0].members) == 1 for script in job.scripts)
+    assert first_block_writers(job) == [0]
+
+
+@scenario(replace(RESET_IN_FIRST_BLOCK, count=4), saves_in_loop=True)
+def a_mean_is_written_although_its_writer_is_reset_in_the_last_round(job):
+    assert first_block_writers(job)
+
+
+@scenario(fault("suspension", "batch", count=6, victim="rendezvous", seconds=9),
+          fault("reset", "block", victim="same"), hosts=(3,), meet=(0,), evaluation_seconds=2)  # fmt: skip
+def learners_reconnect_while_the_one_at_their_rendezvous_is_suspended(job):
+    *_, (_, _, reset) = job.strikes
+    assert len(reset.blocks[1].means[0].members) == 2
+
+
 @scenario(fault("hang", "block", seconds=4.5), fault("reset", "block", delay=4),
           quorum=2, steps=6, evaluate_every=3, checkpoint_every=1000, step_seconds=(1,) * 3, evaluates_last_step=False,
           logs_every_step=True)  # fmt: skip
@@ -440,6 +471,17 @@ def a_learner_that_has_stood_still_in_a_partition_gets_new_weights(job):
 def the_lost_answer_of_a_learner_that_has_stood_still_since_is_not_sent_again(job):
     errors = [step.after.model.error for script in job.scripts for step in script.steps if step.after.step > 25]
     assert not restarts(job) and max(errors) < 0.05
+
+
+LATER_LOST_ANSWER = replace(LOST_ANSWER, count=7)
+FAST_THREE = FAST_PAIR | {"hosts": (1, 1, 1), "meet": (0, 1, 2), "step_seconds": (0.02,) * 3, "steps": 160}
+
+
+@scenario(replace(LATER_LOST_ANSWER, kind="hang", victim=1, seconds=5.5), LATER_LOST_ANSWER,
+          replace(LATER_LOST_ANSWER, kind="suspension", seconds=3), **FAST_THREE)  # fmt: skip
+def a_learner_that_has_stood_still_gets_new_weights_although_another_one_hangs(job):
+    *_, (_, _, suspended) = job.strikes
+    assert joins(job, suspended) > 1
 
 
 @scenario(fault("suspension", "batch", count=30, seconds=9), hosts=(3,), meet=(0,), keywords=ASYNCHRONOUS,

@@ -358,9 +358,7 @@ class PairLinks(PairProtocol[Process]):
         Such a learner will replace its weights, which undoes its side of an unfinished average. So its partner must not
         finish that average either: it would add a difference of old weights to its current ones.
         """
-        network = self._network
-        has_missed_steps = bool(network.found_ahead) and not network.has_trained_apart(network.status.step)
-        return has_missed_steps or network.status.weights == WeightState.OUTDATED
+        return self._network.has_missed_steps() or self._network.status.weights == WeightState.OUTDATED
 
     def _wait_for_answers(self) -> None:
         late: list[Peer] = []

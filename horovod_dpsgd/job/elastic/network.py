@@ -113,6 +113,10 @@ class Network(Discovery):
         """Return whether this learner, now at `step`, has kept training since it lost a learner or was suspended."""
         return step > max(self.suspended_at + self.tolerances.absence, self.parted_at + 1)
 
+    def has_missed_steps(self) -> bool:
+        """In an asynchronous job, return whether this learner has stood still, and has then found others far ahead."""
+        return bool(self.found_ahead) and not self.has_trained_apart(self.status.step)
+
     def may_reconnect(self) -> bool:
         """Return whether a learner was lost so recently that its connections may only have been reset."""
         return time.monotonic() < self._lost_at + RECONNECTION

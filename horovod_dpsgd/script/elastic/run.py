@@ -327,9 +327,12 @@ class ElasticRun(TrainingRun):
         if any(have_loaded) or membership.is_superseded():
             membership.health.note_outdated(self.algorithm.step)
             return Repair.FETCH_STATE
-        if network.status.stage == Stage.JOINING or membership.is_behind(self._lag):
+        if network.status.stage == Stage.JOINING or self._is_behind(membership):
             return Repair.CATCH_UP
         return None if network.status.has_good_weights else self._repair_of_outdated
+
+    def _is_behind(self, membership: Membership) -> bool:
+        return membership.is_behind(self._lag)
 
     def _keep_own_weights(self) -> None:
         """Call it when `Membership.fall_back` has allowed that."""
