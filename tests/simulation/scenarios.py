@@ -158,7 +158,7 @@ def one_learner_writes_if_each_has_averaged_alone(job):
     assert first_block_writers(job) == [0]
 
 
-@scenario(replace(RESET_IN_FIRST_BLOCK, count=4), saves_in_loop=True)
+@scenario(replace(RESET_IN_FIRST_BLOCK, count=4, victim="same"), saves_in_loop=True)
 def a_mean_is_written_although_its_writer_is_reset_in_the_last_round(job):
     assert first_block_writers(job)
 
