@@ -206,6 +206,8 @@ class Job(logging.Handler):
             case "reset" | "one-sided reset":
                 for socket in [each for each in process.sockets if isinstance(each, Socket)]:
                     socket.reset(is_one_sided=fault.kind != "reset")
+            case "late packets":  # from the learner that has reached the point, in that direction only
+                network.late[script.process.host.address, host.address] = until
             case "partition":
                 network.isolated[host.address] = max(until, network.isolated.get(host.address, 0))
             case "broken route":

@@ -163,6 +163,37 @@ def a_mean_is_written_although_its_writer_is_reset_in_the_last_round(job):
     assert first_block_writers(job)
 
 
+def loses_last_piece(kind, victim, sender, seconds=0.5):
+    """Return faults by which the others finish the last mean with the victim's weights, and it repeats that alone."""
+    point = f"script mean of learner {sender} at step 12"
+    late = fault("late packets", point, count=3, victim=victim, seconds=0.3)
+    return late, replace(late, kind=kind, delay=0.05, seconds=seconds)
+
+
+def writes_only_common_means(job):
+    return {len(script.blocks[-1].means[0].members) > 1 for script in final_writers(job)} == {True}
+
+
+@scenario(*loses_last_piece("partition", "first", sender=1, seconds=30), evaluates_last_step=False)
+def a_writer_that_is_cut_off_in_the_last_mean_yields_although_the_others_have_finished_it(job):
+    assert writes_only_common_means(job)
+
+
+@scenario(fault("retired host", "batch", count=8, victim=0), *loses_last_piece("reset", "first", sender=2),
+          hosts=(1, 1, 1, 1), meet=(0, 1, 2, 3), has_shared_disk=False, evaluates_last_step=False,
+          evaluation_seconds=3)  # fmt: skip
+def a_writer_that_has_repeated_a_mean_alone_yields_to_those_that_rely_on_it(job):
+    assert writes_only_common_means(job)
+
+
+RESET_IN_FINAL_SAVE = fault("reset", "final mean of learner 0 at step 12", victim=0)
+
+
+@scenario(RESET_IN_FINAL_SAVE, replace(RESET_IN_FINAL_SAVE, victim=1), checkpoint_every=1000, evaluates_last_step=False)
+def a_claim_for_the_final_checkpoint_does_not_count_for_the_next_block(job):
+    assert writes_only_common_means(job)
+
+
 @scenario(fault("suspension", "batch", count=6, victim="rendezvous", seconds=9),
           fault("reset", "block", victim="same"), hosts=(3,), meet=(0,), evaluation_seconds=2)  # fmt: skip
 def learners_reconnect_while_the_one_at_their_rendezvous_is_suspended(job):

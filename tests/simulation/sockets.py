@@ -17,12 +17,14 @@ class Network:
     """isolated: by address, the time until which a host reaches no other.
 
     broken_routes: by a set of two addresses, the time until which they do not reach each other.
+    late: by the addresses of a sender and a receiver, the time until which packets are held back.
     trace: a checksum of the time and the size of every packet, by which a replay is compared.
     """
 
     def __init__(self):
         self.latency, self.bytes_per_second = 0.001, 1e7
         self.isolated, self.broken_routes, self.listeners, self.trace = {}, {}, {}, 0
+        self.late = {}
         self._ports = itertools.count(40_000)
 
     def is_partitioned(self, one, other):
@@ -167,7 +169,8 @@ class Socket(Endpoint):
         return bool(self.arrived) or self._has_stream_ended
 
     def _transmit(self, data):
-        self._idle_at = max(self._idle_at, now()) + len(data) / network.bytes_per_second
+        late = network.late.get((self._address[0], self.getpeername()[0]), 0)
+        self._idle_at = max(self._idle_at, now(), late) + len(data) / network.bytes_per_second
         self._in_flight.append(data)
         scheduler.call_at(self._idle_at + network.latency * scheduler.random.uniform(1, 2), self._deliver)
 

@@ -109,8 +109,9 @@ class Lifecycle:
         self._exit_status = None
         training = self._network.training()
         places = {member.place for member in members}
-        # A member that was lost at the very end of the mean has it too, and is no rival
-        self.parts.note_members(peer for place, peer in (self._known | training).items() if place in places)
+        linked = [peer for place, peer in training.items() if place in places]
+        lost = [peer for place, peer in self._known.items() if place in places and place not in training]
+        self.parts.note_members(linked, lost)
         self.writer.note_mean(members, training, is_of_weights)
         self.writer.decide(self._has_result())
 

@@ -46,6 +46,7 @@ class Parts:
         self._network = network
         self._partners: dict[int, Peer] = {}  # of other hosts, by their start times
         self._members = {network.status.born}
+        self._lost_members: set[int] = set()
         self._is_split = False
         self._over: list[Part] = []  # those that this learner's part has outgrown, or has joined
         self._found: list[Part] = []
@@ -55,11 +56,17 @@ class Parts:
         """Call it with the learners of other hosts that train with this one."""
         self._partners |= {peer.status.born: peer for peer in remote}
 
-    def note_members(self, others: Iterable[Peer]) -> None:
-        """Call it with the other learners of each step and mean."""
+    def note_members(self, others: Iterable[Peer], lost: Iterable[Peer] = ()) -> None:
+        """Call it with the other learners of each step and mean.
+
+        Args:
+            lost: Those that were lost at the very end of the mean. They are in this part no longer, but their own part
+                is no rival for a mean that includes them.
+        """
         own = self._network.status
         before = self._members
         self._members = {own.born, *(peer.status.born for peer in others)}
+        self._lost_members = {peer.status.born for peer in lost}
         self._is_split = any(peer.is_lost and peer.status.stage < Stage.FINISHED for peer in self._partners.values())
         if self._members - before:  # a cut may have been mended
             self._over = [part for part in self._parts_of(own.run_id) if not self._is_larger_rival(part)]
@@ -91,7 +98,7 @@ class Parts:
         return self.has_other_succeeded() or any(map(self._is_larger_rival, self._found))
 
     def _is_larger_rival(self, part: Part) -> bool:
-        is_rival = self._members.isdisjoint(part.members) and part not in self._over
+        is_rival = (self._members | self._lost_members).isdisjoint(part.members) and part not in self._over
         return is_rival and len(part.members) > len(self._members)
 
     def _paths(self, run_id: int) -> Collection[Path]:

@@ -48,11 +48,13 @@ class Claim(NamedTuple):
 
     Attributes:
         stop, calls: Of the `MeanIndex`.
+        is_of_save: Whether the library has taken it for a checkpoint. The script's next mean may have the same index.
         is_broken, generation, place: Of the group's best member.
     """
 
     stop: int = 0
     calls: int = 0
+    is_of_save: int = 0
     minus_size: int = 0
     minus_step: int = 0
     is_broken: int = 0
@@ -63,8 +65,9 @@ class Claim(NamedTuple):
     def of(cls, status: Status) -> Claim:
         return cls(*status.claim[: len(cls._fields)])
 
-    def is_for_same_mean(self, other: Claim | None) -> bool:
-        return other is not None and (self.stop, self.calls) == (other.stop, other.calls)
+    @property
+    def mean(self) -> tuple[int, int, int]:
+        return self.stop, self.calls, self.is_of_save
 
 
 def choose_writer(members: Collection[Candidate], absent: Collection[Candidate] = (), quorum: int = 1) -> int | None:
@@ -155,7 +158,7 @@ class WriterRole:
         if is_of_weights and not self._network.saving_what:  # the library's own saves do not count
             self._has_averaged = True
         stop, calls, *_ = self._network.status.sent[MEAN]
-        self._claim = Claim(stop, calls, *_priority(members))
+        self._claim = Claim(stop, calls, int(bool(self._network.saving_what)), *_priority(members))
         if len(members) < self._count_places():
             self._network.set_status(claim=list(self._claim))
             if self._outsiders():  # a learner that is lost gets the status when it reconnects
@@ -168,7 +171,7 @@ class WriterRole:
         """Apply the rule to the last step or mean, and the present links. Return whether this one is first."""
         network = self._network
         outsiders = self._outsiders()
-        absent = [Candidate.of(each) for each in outsiders if not Claim.of(each).is_for_same_mean(self._claim)]
+        absent = [Candidate.of(status) for status in outsiders if not self._is_rival(Claim.of(status))]
         place = None if self._is_outranked(outsiders) else choose_writer(self._members, absent, self._quorum)
         self._first = None if place is None else self._others.get(place)
         is_first = may_write and place == network.status.place and network.status.stage >= Stage.TRAINING
@@ -203,15 +206,17 @@ class WriterRole:
         partners = [status for status in linked if status.born in self._partners]
         return [status for status in partners if status.stage >= Stage.TRAINING and status.place not in places]
 
+    def _is_rival(self, claim: Claim) -> bool:
+        """Return whether the claim is that of another group with the last mean, which has a writer of its own.
+
+        Learners that have lost links in a mean may have different members, and yet name the same writer.
+        """
+        has_own_writer = all(member.place != claim.place for member in self._members)
+        return self._claim is not None and claim.mean == self._claim.mean and has_own_writer
+
     def _is_outranked(self, outsiders: list[Status]) -> bool:
-        """Return whether another group has taken the last mean too, and comes first."""
-        own = self._claim
-        if own is None:
-            return False
-        places = {member.place for member in self._members}
-        claims = [claim for claim in map(Claim.of, outsiders) if claim.is_for_same_mean(own)]
-        # Learners that have lost links in the mean may have other members, and yet rely on one of these
-        return any(claim < own and claim.place not in places for claim in claims)
+        rivals = filter(self._is_rival, map(Claim.of, outsiders))
+        return self._claim is not None and any(claim < self._claim for claim in rivals)
 
     def note_read(self, is_first: bool) -> None:
         """Call it when the script reads `is_first`. The library repeats its own saves, so those reads do not count."""

@@ -141,8 +141,10 @@ class AsynchronousRun(ElasticRun):
 
     def _is_behind(self, membership: Membership) -> bool:
         """One learner that is far ahead is enough: those that hang would hold back the median of the steps."""
-        has_missed_steps = membership.network.has_reunited and membership.network.has_missed_steps()
-        return super()._is_behind(membership) or has_missed_steps
+        network = membership.network
+        with network.changed:
+            has_missed_steps = network.has_reunited and network.has_missed_steps()
+            return super()._is_behind(membership) or has_missed_steps
 
     def _has_trained_apart(self) -> bool:
         """Return True after a network partition, and False if this learner is new, or has stood still in it."""
