@@ -100,7 +100,7 @@ def one_writer(job):
 
     After a learner has failed, the job may repeat a step and write its new mean, but never during the earlier write.
     With any quorum, a smaller part of the job does not replace the final model of a larger one on a shared disk,
-    unless its own launcher has seen that one fail.
+    unless all of that one have failed, and its own launcher has seen one of them fail: it then repeats their work.
     """
     written = [block for block in _blocks(job) if block.written_at and block.furthest >= job.plan.steps]
     for earlier, later in combinations(sorted(written, key=lambda block: block.written_at), 2):
@@ -524,10 +524,10 @@ def _disturbances(job, until):
 
 
 def _have_failed_beside(scripts, block):
-    """Return whether all these learners had failed before a block began, and on its host."""
+    """Return whether all these learners had failed before a block began, and one of them on its host."""
     processes = [script.process for script in scripts]
     has_failed = (each.returncode and each.ended_at < block.inside.time for each in processes)
-    return all(has_failed) and {each.host for each in processes} == {block.process.host}
+    return all(has_failed) and block.process.host in {each.host for each in processes}
 
 
 def _has_healthy_member(mean):
