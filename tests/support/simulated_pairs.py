@@ -86,6 +86,7 @@ class Wire:
 class SimulatedNetwork:
     training, best_run_id, next_run_id = Network.training, Network.best_run_id, 0
     furthest_step, _lost_steps = Network.furthest_step, Counter()
+    has_missed_steps = Network.has_missed_steps
     has_reunited = was_suspended = False
 
     def __init__(self, job, status):
