@@ -83,7 +83,7 @@ class Network(Discovery):
         self._download: DownloadMonitor | None = None
         self._launchers = set[Handshake]()  # see `_report_end`
         self._lost_at = -math.inf  # when the link to a learner that had trained last broke
-        self._reset: set[Address] = set()  # the lost learners that had not been silent, while they may reconnect
+        self._reset: set[Address] = set()  # the learners just lost by a closed connection, and not by silence
         self._lost_steps: Counter[int] = Counter()  # by run ID, the highest step of such a learner
         background.loop().call_soon_threadsafe(self._start)
 

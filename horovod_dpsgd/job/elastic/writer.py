@@ -49,6 +49,7 @@ class Claim(NamedTuple):
     Attributes:
         stop, calls: Of the `MeanIndex`.
         is_of_save: Whether the library has taken it for a checkpoint. The script's next mean may have the same index.
+        minus_size, minus_step: The group's size and highest step, negated so that the larger ones sort first.
         is_broken, generation, place: Of the group's best member.
     """
 
@@ -111,7 +112,7 @@ class WriterRole:
     def __init__(self, network: Network) -> None:
         self._network = network
         self._members: list[Candidate] = []  # of the last step or mean
-        self._claim: Claim | None = None  # theirs, if it was a mean
+        self._claim: Claim | None = None  # that of these members after a mean, and None after a step
         self._quorum = 1  # that they need
         self._partners: dict[int, int | None] = {}  # the places of those that it has taken steps with, by start time
         self._others: dict[int, Peer] = {}  # the training learners at the last step or mean, by place

@@ -140,7 +140,10 @@ class AsynchronousRun(ElasticRun):
     # Joining
 
     def _is_behind(self, membership: Membership) -> bool:
-        """One learner that is far ahead is enough: those that hang would hold back the median of the steps."""
+        """Return whether this learner has to catch up after it has reconnected.
+
+        If it has stood still, one learner far ahead is enough: those that hang would hold back the median of the steps.
+        """
         network = membership.network
         with network.changed:
             has_missed_steps = network.has_reunited and network.has_missed_steps()
