@@ -86,12 +86,15 @@ def _export_merged(saved: SavedModel, output: Path, dtype: str | None) -> None:
 
 
 def _safe_target(run: Path, target: Target, base: dict[str, base_files.Part]) -> Target:
-    """Return `target` with the file that it must not move. Raises UserError if it would mix with a run or its base."""
+    """Return `target` with the files that it must keep. Raises UserError if it would mix with a run or its base."""
     output = target.path
     if output.resolve().is_relative_to((run / model_folder.FOLDER).resolve()):
         raise UserError(f"{run / model_folder.FOLDER} holds the run's own files: choose another folder")
-    of_adapter = model_folder.adapter_config(run).get("base_model_name_or_path")  # the user may have moved it
-    sources = {Path(source).resolve() for source in (of_adapter, *(part.source for part in base.values())) if source}
+    originals = [part._replace(folder=part.source) for part in base.values()]
+    of_adapter = model_folder.adapter_config(run).get("base_model_name_or_path")
+    if of_adapter:  # the user may have moved it
+        originals.append(base_files.Part("model", Path(of_adapter), Path(of_adapter)))
+    sources = {part.source.resolve() for part in originals}
     has_name_of_weights = output.name == "model.safetensors" or output.match("model*-of-*.safetensors")
     folder = output.parent if has_name_of_weights else output
     if folder.resolve() in sources and base_layout.has_weights(folder):
@@ -99,11 +102,9 @@ def _safe_target(run: Path, target: Target, base: dict[str, base_files.Part]) ->
             raise UserError(f"{folder} is the base model, which the run still needs: choose another folder")
         # A run from scratch has read only the configuration, but other runs may need these weights
         base_layout.refuse_preferred_weights(folder)
-    movable = output.with_suffix(".safetensors") if target.is_single_file else output / "model.safetensors"
-    of_base = {(source / "model.safetensors").resolve() for source in sources}  # it may be a link to an export
-    if movable.resolve() in of_base and base_files.has_read_weights(run):
-        return dataclasses.replace(target, needed=movable)
-    return target
+    if not (sources and base_files.has_read_weights(run)):
+        return target
+    return dataclasses.replace(target, needed=tuple(file for part in originals for file in base_layout.inputs(part)))
 
 
 def _export(saved: SavedModel, output: Path, strips_prefix: bool, dtype: str | None = None) -> None:

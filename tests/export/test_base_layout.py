@@ -153,18 +153,65 @@ def test_only_a_run_from_scratch_may_displace_an_export_in_the_folder_of_its_bas
     exported(second, weights)
 
 
-@pytest.mark.parametrize(("first", "second"), [("out/model.safetensors", "out/model.pt"), ("out", "out")])
-def test_an_export_to_which_the_base_links_stays(base, learners, tmp_path, first, second):
-    (tmp_path / "out").mkdir()
+def export_beside(base, learners, name):
+    """Export a first run of `base` to that name in its parent folder."""
+    (base.parent / "out").mkdir()
     task = chat_task(base)
-    exported(train(task.recipe, task, learners, tmp_path / "first"), tmp_path / first)
-    weights = base / "model.safetensors"
-    weights.unlink()
-    weights.symlink_to(tmp_path / "out/model.safetensors")
+    return exported(train(task.recipe, task, learners, base.parent / "first"), base.parent / name)
+
+
+def link(path, to):
+    path.unlink(missing_ok=True)
+    path.symlink_to(os.path.relpath(to, path.parent))
+
+
+@pytest.mark.parametrize(
+    ("first", "name", "linked", "second"),
+    [
+        ("out", "model.safetensors", "out/model.safetensors", "out"),
+        ("out/model.safetensors", "model.safetensors", "out/model.safetensors", "out/model.pt"),
+        ("out/model.safetensors", "model-00001-of-00001.safetensors", "out/model.safetensors", "out/model.pt"),
+        ("out/model.pt", "pytorch_model.bin", "out/model.pt", "out/model.safetensors"),
+    ],
+)
+def test_an_export_to_which_the_base_links_stays(base, learners, tmp_path, first, name, linked, second):
+    export_beside(base, learners, first)
+    if "-of-" in name:
+        index = {"metadata": {}, "weight_map": dict.fromkeys(load_file(tmp_path / linked), name)}
+        (base / "model.safetensors.index.json").write_text(json.dumps(index))
+    (base / "model.safetensors").unlink()
+    link(base / name, tmp_path / linked)
     task = chat_task(base)
     tuned = train(task.recipe, task, learners, tmp_path / "tuned")
-    assert "which the run still needs" in refusal(exported, tuned, tmp_path / second)
-    assert weights.exists()
+    assert f"{linked} aside, which the run still needs" in refusal(exported, tuned, tmp_path / second)
+    assert (base / name).exists()
+
+
+def test_a_file_to_which_the_base_links_may_be_replaced_only_by_its_copy(base, learners, tmp_path):
+    out = export_beside(base, learners, "out")
+    link(base / "tokenizer.json", out / "tokenizer.json")
+    task = chat_task(base)
+    exported(train(task.recipe, task, learners, tmp_path / "second"), out)
+
+    link(base / "config.json", out / "config.json")
+    task = chat_task(base)
+    third = train(task.recipe, task, learners, tmp_path / "third")
+    assert "out/config.json aside, which the run still needs" in refusal(exported, third, out, "--dtype=bfloat16")
+
+
+def test_a_link_in_an_export_is_moved_unless_the_base_leads_through_it(base, learners, tmp_path):
+    out = export_beside(base, learners, "out")
+    stored = (out / "model.safetensors").rename(tmp_path / "stored")
+    link(out / "model.safetensors", stored)
+    link(base / "model.safetensors", out / "model.safetensors")
+    task = chat_task(base)
+    tuned = train(task.recipe, task, learners, tmp_path / "tuned")
+    assert "which the run still needs" in refusal(exported, tuned, out)
+
+    link(base / "model.safetensors", stored)
+    of_first = stored.read_bytes()
+    exported(tuned, out)
+    assert (base / "model.safetensors").read_bytes() == of_first != (out / "model.safetensors").read_bytes()
 
 
 @pytest.mark.parametrize("name", ["pytorch_model.bin", "model-00001-of-00001.safetensors"])

@@ -58,6 +58,12 @@ def has_weights(folder: Path) -> bool:
     return bool(_matching(folder, PREFERRED_WEIGHTS + OTHER_WEIGHTS))
 
 
+def inputs(part: Part) -> list[Path]:
+    """Return the files from which transformers loads a part of a base."""
+    weights = _matching(part.folder, ("model.safetensors", *PREFERRED_WEIGHTS)) if part.kind == "model" else []
+    return [*weights, *(part.folder / name for name in part.files())]
+
+
 def rewrite(files: Path, target: Path, base: dict[str, Part], dtype: str | None) -> None:
     """Rewrite `target`, which is a copy of a run's `files`. `dtype` is the type of the weights, if they were cast."""
     if _is_of_transformers(files):

@@ -43,12 +43,12 @@ class Target:
     Attributes:
         path: A folder, or a single file, whose other files go to a folder beside it.
         run: A name that only the exported run has.
-        needed: A file in or beside `path` that the run needs. An export that would move it aside is refused.
+        needed: Files that the run reads. They may belong to another run's export at `path`, or be links to it.
     """
 
     path: Path
     run: str
-    needed: Path | None = None
+    needed: tuple[Path, ...] = ()
 
     @property
     def is_single_file(self) -> bool:
@@ -132,8 +132,7 @@ class Target:
         replaced = {name for name in own if self._part(name) in parts}
         other_runs = sorted({own[name]["run"] for name in replaced} - {self.run})
         displaced = [self._displaced(run, own, replaced) for run in other_runs]
-        if any(self._root / name == self.needed for moved in displaced for name in moved):
-            raise UserError(f"this would move {self.needed} aside, which the run still needs: choose another name")
+        self._check_needed([name for moved in displaced for name in moved if digests.get(name) != own[name]["sha256"]])
         for moved in displaced:
             self._set_aside(moved)
         for name in replaced - digests.keys():
@@ -145,6 +144,14 @@ class Target:
         kept = {name: origin for name, origin in self._read_record().items() if self._part(name) not in parts}
         written = {name: Origin(run=self.run, sha256=digest) for name, digest in digests.items()}
         self._write_record(self._root, kept | written)
+
+    def _check_needed(self, changed: list[Path]) -> None:
+        """Raise UserError if the run needs one of the files that would vanish, or have other contents."""
+        needed = {place for file in self.needed for place in _places(file)}
+        for name in sorted(changed):
+            path = self._root / name
+            if _place(path) in needed:
+                raise UserError(f"this would move {path} aside, which the run still needs: choose another name")
 
     def _displaced(self, run: str, own: Record, replaced: set[Path]) -> Record:
         """Return the files of another run that must make way for the `replaced` ones.
@@ -183,6 +190,21 @@ class Target:
             f"this would replace {listed}, which no export has written, or which you have changed since: "
             "choose another name, or move that away"
         )
+
+
+def _place(path: Path) -> Path:
+    """Return the real path of a file. If it is a link, return that of the link itself, since only that is moved."""
+    return path.parent.resolve() / path.name
+
+
+def _places(path: Path) -> set[Path]:
+    """Return the `_place` of a file, and of each link on the way to it."""
+    places: set[Path] = set()
+    while (path := _place(path)) not in places:  # links may form a loop
+        places.add(path)
+        if path.is_symlink():
+            path = path.parent / path.readlink()
+    return places
 
 
 def _has_digest(path: Path, digest: str) -> bool:
