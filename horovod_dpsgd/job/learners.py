@@ -298,6 +298,10 @@ class Learners(Placement):
         table[self.rank] = table.new_tensor([1, *numbers])
         return {rank: (row[1:] / row[0]).tolist() for rank, row in enumerate(self.mean(table)) if row[0]}
 
+    def has_rival_writer(self) -> bool:
+        """Return whether others have taken the last mean apart, and write it. Collective among a learner's ranks."""
+        return False
+
     def gather_on_node(self, thing: Any) -> list[Any]:
         """Return the `thing` of every rank on this host, in rank order. Collective, for all ranks."""
         return [value for rank, value in enumerate(self.gather(thing)) if self.shares_memory_with(rank)]

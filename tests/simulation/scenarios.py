@@ -142,7 +142,7 @@ def without_a_quorum_a_learner_that_has_averaged_alone_waits_to_reconnect_and_yi
 @scenario(fault("reset", "final mean of learner 0 at step 12", victim="same"), hosts=(3,), meet=(0,), latency=0.05,
           checkpoint_every=1000, evaluates_last_step=False)  # fmt: skip
 def the_final_checkpoint_is_not_that_of_a_learner_that_has_averaged_alone(job):
-    assert [saved.by.membership.place for saved in job.history.checkpoints] == [1]
+    assert not restarts(job) and [saved.by.membership.place for saved in job.history.checkpoints] == [1]
 
 
 RESET_IN_FIRST_BLOCK = fault("reset", "script mean of learner 0 at step 6", victim=0)
@@ -163,9 +163,9 @@ def a_mean_is_written_although_its_writer_is_reset_in_the_last_round(job):
     assert first_block_writers(job)
 
 
-def loses_last_piece(kind, victim, sender, seconds=0.5):
-    """Return faults by which the others finish the last mean with the victim's weights, and it repeats that alone."""
-    point = f"script mean of learner {sender} at step 12"
+def loses_last_piece(kind, victim, sender, seconds=0.5, step=12):
+    """Return faults by which the others finish a mean with the victim's weights, and it repeats that mean alone."""
+    point = f"script mean of learner {sender} at step {step}"
     late = fault("late packets", point, count=3, victim=victim, seconds=0.3)
     return late, replace(late, kind=kind, delay=0.05, seconds=seconds)
 
@@ -186,12 +186,39 @@ def a_writer_that_has_repeated_a_mean_alone_yields_to_those_that_rely_on_it(job)
     assert writes_only_common_means(job)
 
 
+@scenario(*loses_last_piece("reset", "first", sender=1), steps=15, saves_in_loop=True, evaluates_last_step=False,
+          evaluation_seconds=0, has_shared_disk=False, must_fail=True)  # fmt: skip
+def a_last_block_that_was_left_to_a_learner_that_has_yielded_fails_the_job(job):
+    assert {host.statuses[-1] for host in job.hosts} == {2}
+
+
+@scenario(*loses_last_piece("reset", "first", sender=1, step=6), saves_in_loop=True, evaluation_seconds=3)
+def an_earlier_block_that_was_left_to_a_learner_that_has_yielded_gets_a_warning(job):
+    assert not first_block_writers(job) and len(warnings(job, "unwritten block")) == 1
+
+
+@scenario(fault("reset", "script mean of learner 0 at step 12", victim="same"), saves_in_loop=True,
+          evaluation_seconds=0, checkpoint_every=1000)  # fmt: skip
+def a_learner_that_yields_the_last_block_relies_on_the_writer_of_the_others(job):
+    assert not restarts(job) and [script.membership.place for script in final_writers(job)] == [1]
+
+
+RESET_IN_LAST_BLOCK = fault("reset", "script mean of learner 0 at step 12", victim=0)
+
+
+@scenario(RESET_IN_LAST_BLOCK, replace(RESET_IN_LAST_BLOCK, victim=1), averages_metric=True,
+          evaluates_last_step=False, evaluation_seconds=3)  # fmt: skip
+def learners_that_have_averaged_alone_keep_their_writer_through_the_mean_of_a_metric(job):
+    assert not restarts(job) and len(final_writers(job)) == 1
+
+
 RESET_IN_FINAL_SAVE = fault("reset", "final mean of learner 0 at step 12", victim=0)
 
 
 @scenario(RESET_IN_FINAL_SAVE, replace(RESET_IN_FINAL_SAVE, victim=1), checkpoint_every=1000, evaluates_last_step=False)
-def a_claim_for_the_final_checkpoint_does_not_count_for_the_next_block(job):
-    assert writes_only_common_means(job)
+def after_a_final_checkpoint_of_lone_learners_the_next_block_has_all_of_them(job):
+    (writer,) = final_writers(job)
+    assert not restarts(job) and len(writer.blocks[-1].means[0].members) == 3
 
 
 @scenario(fault("suspension", "batch", count=6, victim="rendezvous", seconds=9),
@@ -513,6 +540,24 @@ FAST_THREE = FAST_PAIR | {"hosts": (1, 1, 1), "meet": (0, 1, 2), "step_seconds":
 def a_learner_that_has_stood_still_gets_new_weights_although_another_one_hangs(job):
     *_, (_, _, suspended) = job.strikes
     assert joins(job, suspended) > 1
+
+
+@scenario(fault("reset", "batch", count=100, victim="same"), quorum=2, step_seconds=(0.02, 5, 5), steps=60,
+          evaluate_every=60, evaluates_last_step=False, checkpoint_every=1000,
+          keywords=ASYNCHRONOUS | {"stall_timeout": 60})  # fmt: skip
+def a_learner_far_ahead_keeps_its_quorum_when_slow_ones_reconnect(job):
+    (writer,) = final_writers(job)
+    assert not restarts(job) and writer.blocks[-1].inside.model.training > 170
+
+
+SUSPENDED_EARLY = fault("suspension", "batch", count=9, delay=0.001, victim=0, seconds=4)
+
+
+@scenario(SUSPENDED_EARLY, replace(SUSPENDED_EARLY, victim=1), step_seconds=(0.004,) * 3, steps=48, evaluate_every=48,
+          evaluates_last_step=False, checkpoint_every=1000, keywords=ASYNCHRONOUS)  # fmt: skip
+def suspended_learners_that_return_in_the_final_save_leave_the_result_to_the_one_that_has_trained(job):
+    (writer,) = final_writers(job)
+    assert not restarts(job) and writer.blocks[-1].inside.model.training > 130
 
 
 @scenario(fault("suspension", "batch", count=30, seconds=9), hosts=(3,), meet=(0,), keywords=ASYNCHRONOUS,

@@ -134,6 +134,9 @@ class ElasticLearners(Learners):
         of_places = functools.partial(self._mean_of_places, is_of_model=True, is_coded=is_coded)
         return self._mean_of_ranks(tensors, dtype, of_places)
 
+    def has_rival_writer(self) -> bool:
+        return self.leader.call(lambda membership: membership.lifecycle.writer.has_rival_writer())
+
     def _mean_of_ranks(self, tensors: Sequence[Tensor], dtype: torch.dtype, of_places: Callable[..., Tensor]) -> Tensor:
         ranks = self.leader.ranks
         tensors = [t.detach() for t in tensors]

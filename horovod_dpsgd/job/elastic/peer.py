@@ -64,6 +64,7 @@ class Status(NamedTuple):
         compute: The median seconds of its steps, without waiting.
         is_first, weights: See `writer` and `health`.
         claim: Its last mean that lacked some learners, as the numbers of a `writer.Claim`.
+        block: To whom it has left the last `averaged()` block, as the numbers of a `writer.Block`.
         record: The name of its `records.Record`.
         writer_error: The step and a checksum of the last exception in writing. The checksum is 0 after a later success.
         run_id: The time at which its group started training. A partition keeps it.
@@ -122,6 +123,7 @@ class Status(NamedTuple):
     loaded_run: int = 0
     refusal: str = ""
     claim: Sequence[int] = ()
+    block: Sequence[int] = ()
 
     @property
     def trained_to(self) -> int:

@@ -6,6 +6,7 @@ reaching its next mean, its next step or its end. A job succeeds only if nothing
 """
 
 import json
+import logging
 import traceback
 import zlib
 from collections.abc import Collection
@@ -15,6 +16,11 @@ from horovod_dpsgd.job.elastic import records
 from horovod_dpsgd.job.elastic.network import Network
 from horovod_dpsgd.job.elastic.peer import Peer, Stage, Status
 from horovod_dpsgd.job.elastic.swap import MEAN
+
+log = logging.getLogger(__name__)
+
+NOBODY = -1  # as the `writer` of a `Block`
+UNWRITTEN = "nobody was first in the last averaged() block, since its writer was cut off in the mean"
 
 
 class Candidate(NamedTuple):
@@ -47,7 +53,7 @@ class Claim(NamedTuple):
     group, nobody would write.
 
     Attributes:
-        stop, calls: Of the `MeanIndex`.
+        stop, calls: Of the `MeanIndex` of the weights. The means of numbers that follow change only the group.
         is_of_save: Whether the library has taken it for a checkpoint. The script's next mean may have the same index.
         minus_size, minus_step: The group's size and highest step, negated so that the larger ones sort first.
         is_broken, generation, place: Of the group's best member.
@@ -85,6 +91,30 @@ def choose_writer(members: Collection[Candidate], absent: Collection[Candidate] 
     return min(members).place
 
 
+class Block(NamedTuple):
+    """The contents of `Status.block`: the index of a block's mean, and the place that this learner expects to write."""
+
+    stop: int = 0
+    calls: int = 0
+    writer: int | None = None
+
+    @classmethod
+    def of(cls, status: Status) -> Block:
+        return cls(*status.block[: len(cls._fields)])
+
+
+def is_unwritten(blocks: dict[int | None, Block]) -> bool:
+    """Return whether the latest of these blocks, by place, was left only to learners that have not written it.
+
+    A writer that is cut off at the very end of a mean repeats it alone, and yields. The others have finished that mean,
+    and rely on it.
+    """
+    latest = max((block[:2] for block in blocks.values()), default=None)
+    writers = {place: block.writer for place, block in blocks.items() if block[:2] == latest}
+    expected = set(writers.values()) - {NOBODY}
+    return bool(expected) and all(place in writers and writers[place] != place for place in expected)
+
+
 class WriterError(NamedTuple):
     """The contents of `Status.writer_error`. Of two, the job keeps the greater. A checksum of 0 stands for no error."""
 
@@ -116,9 +146,12 @@ class WriterRole:
         self._quorum = 1  # that they need
         self._partners: dict[int, int | None] = {}  # the places of those that it has taken steps with, by start time
         self._others: dict[int, Peer] = {}  # the training learners at the last step or mean, by place
+        self._last_at: dict[int, Peer] = {}  # by place, the last learner that has trained there, even if it is lost
         self._first: Peer | None = None
+        self._chosen: int | None = None  # the first learner's place, which is known even if it is lost
         self._pending: PendingWrites = {}  # since the last step
         self._earlier_pending: PendingWrites = {}  # of the last `averaged()` block before the last step
+        self._warned_of: Block | None = None
         self._has_averaged = False  # whether the script has taken a mean of the weights since the last step
         self.is_writing = False
         network.set_status(writer_error=json.loads(network.record.latest(records.WRITER_ERROR) or "[]"))
@@ -132,11 +165,13 @@ class WriterRole:
             if peer.status.step >= own.resumed:
                 statuses.append(peer.status)
         self._others = training
+        self._last_at |= training
         self._members = [Candidate.of(status) for status in statuses]
         self._claim = None
         self._quorum = 1  # after a step the quorum is that of the links, which `Lifecycle` waits for
         self._partners |= {status.born: status.place for status in statuses}
         self._end_writing()
+        self._warn_if_unwritten()
 
     def _end_writing(self) -> None:
         """Settle what the script has written, or has left to others, between the last two steps."""
@@ -159,7 +194,10 @@ class WriterRole:
         if is_of_weights and not self._network.saving_what:  # the library's own saves do not count
             self._has_averaged = True
         stop, calls, *_ = self._network.status.sent[MEAN]
-        self._claim = Claim(stop, calls, int(bool(self._network.saving_what)), *_priority(members))
+        mean = stop, calls, int(bool(self._network.saving_what))
+        if self._claim and not is_of_weights:  # groups take these at their own pace, and must still find their rivals
+            mean = self._claim.mean
+        self._claim = Claim(*mean, *_priority(members))
         if len(members) < self._count_places():
             self._network.set_status(claim=list(self._claim))
             if self._outsiders():  # a learner that is lost gets the status when it reconnects
@@ -174,7 +212,8 @@ class WriterRole:
         outsiders = self._outsiders()
         absent = [Candidate.of(status) for status in outsiders if not self._is_rival(Claim.of(status))]
         place = None if self._is_outranked(outsiders) else choose_writer(self._members, absent, self._quorum)
-        self._first = None if place is None else self._others.get(place)
+        self._first = self._rival_writer(outsiders) if place is None else self._others.get(place)
+        self._chosen = self._first.status.place if self._first else place
         is_first = may_write and place == network.status.place and network.status.stage >= Stage.TRAINING
         network.note(is_first=is_first)
         return is_first
@@ -215,9 +254,25 @@ class WriterRole:
         has_own_writer = all(member.place != claim.place for member in self._members)
         return self._claim is not None and claim.mean == self._claim.mean and has_own_writer
 
-    def _is_outranked(self, outsiders: list[Status]) -> bool:
+    def _better_claims(self, outsiders: list[Status]) -> list[Claim]:
         rivals = filter(self._is_rival, map(Claim.of, outsiders))
-        return self._claim is not None and any(claim < self._claim for claim in rivals)
+        return [claim for claim in rivals if self._claim and claim < self._claim]
+
+    def _is_outranked(self, outsiders: list[Status]) -> bool:
+        return bool(self._better_claims(outsiders))
+
+    def _rival_writer(self, outsiders: list[Status]) -> Peer | None:
+        """Return the learner that writes the last mean for another group, if there is one."""
+        best = min(self._better_claims(outsiders), default=None)
+        if best:
+            return self._last_at.get(best.place) if -best.minus_size >= self._quorum else None
+        for status in outsiders:  # they may have gone on to another mean, with another claim
+            if self._claim and Block.of(status) == (self._claim.stop, self._claim.calls, status.place):
+                return self._last_at.get(Candidate.of(status).place)
+        return None
+
+    def has_rival_writer(self) -> bool:
+        return self._rival_writer(self._outsiders()) is not None
 
     def note_read(self, is_first: bool) -> None:
         """Call it when the script reads `is_first`. The library repeats its own saves, so those reads do not count."""
@@ -225,10 +280,33 @@ class WriterRole:
             if self._has_averaged:
                 self._earlier_pending = {}  # this block's result replaces that of the earlier one
                 self.is_writing |= is_first
+                self._publish_block()
             if not is_first:
-                self.rely_on(self._first)
+                self._rely_on(self._first)
 
-    def rely_on(self, peer: Peer | None) -> None:
+    def _publish_block(self) -> None:
+        assert self._claim is not None
+        own = self._network.status.place
+        left_to = NOBODY if self._chosen in (None, own) else self._chosen
+        self._network.set_status(block=[self._claim.stop, self._claim.calls, own if self.is_writing else left_to])
+
+    def _is_block_unwritten(self) -> bool:
+        own = self._network.status
+        with self._network.changed:
+            linked = [peer.status for peer in self._network.peers.values() if peer.status.run_id == own.run_id]
+        return is_unwritten({status.place: Block.of(status) for status in (own, *linked) if status.block})
+
+    def _warn_if_unwritten(self) -> None:
+        block = Block.of(self._network.status)
+        if block != self._warned_of and block.writer == NOBODY and self._is_block_unwritten():
+            self._warned_of = block
+            log.warning(UNWRITTEN, extra={"event": "unwritten block"})
+
+    def note_unsaved(self) -> None:
+        """Call it if no member of this learner's group has written the final checkpoint."""
+        self._rely_on(self._rival_writer(self._outsiders()))
+
+    def _rely_on(self, peer: Peer | None) -> None:
         self._pending[tuple(self._network.status.sent[MEAN])] = peer
 
     def wait_for_confirmation(self) -> bool:
@@ -245,8 +323,8 @@ class WriterRole:
         return not self._pending
 
     def has_lost_earlier_block(self) -> bool:
-        """Return whether the writer of the last `averaged()` block was lost in it, and steps have followed."""
-        return bool(self._unconfirmed(self._earlier_pending))
+        """Return whether the writer of the last `averaged()` block was lost or cut off in it, and steps followed."""
+        return bool(self._unconfirmed(self._earlier_pending)) or self._is_block_unwritten()
 
     def _unconfirmed(self, writes: PendingWrites) -> PendingWrites:
         """Return the writes whose writer has not reached its next mean, its next step or its end."""

@@ -60,9 +60,12 @@ def write_once(learners: Learners, is_writer: Callable[[], bool], write: Callabl
         own_outcome = 0
         if is_writer():
             own_outcome = -1 if write() is False else 1
-        outcome = learners.mean_of(own_outcome)
+        own = torch.tensor([own_outcome, learners.has_rival_writer()], dtype=torch.float64, device="cpu")
+        outcome, has_rival = learners.mean(own).tolist()
         if outcome:
-            return outcome > 0
+            return bool(outcome > 0)
+        if has_rival:  # more means would only put these learners out of step with that group
+            break
     return None
 
 

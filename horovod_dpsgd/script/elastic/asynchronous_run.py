@@ -143,11 +143,17 @@ class AsynchronousRun(ElasticRun):
         """Return whether this learner has to catch up after it has reconnected.
 
         If it has stood still, one learner far ahead is enough: those that hang would hold back the median of the steps.
+        But no mean waits for a learner that catches up. So if those ahead lack the quorum, it only needs their weights.
         """
         network = membership.network
         with network.changed:
             has_missed_steps = network.has_reunited and network.has_missed_steps()
-            return super()._is_behind(membership) or has_missed_steps
+            if super()._is_behind(membership):
+                return True
+            if has_missed_steps and len(network.found_ahead) < network.options.quorum:
+                membership.health.note_outdated(self.algorithm.step)
+                return False
+            return has_missed_steps
 
     def _has_trained_apart(self) -> bool:
         """Return True after a network partition, and False if this learner is new, or has stood still in it."""

@@ -199,7 +199,7 @@ class ElasticRun(TrainingRun):
 
     def note_unsaved(self) -> None:
         if self._membership and self._leader.stage == Stage.TRAINING:
-            self._membership.lifecycle.writer.rely_on(None)
+            self._membership.lifecycle.writer.note_unsaved()
 
     def first_checkpoint(self) -> dict[str, Any] | None:
         """Return `own_checkpoint` on the first learner."""
