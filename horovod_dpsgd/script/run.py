@@ -227,8 +227,8 @@ class TrainingRun:
     def require_confirmation(self) -> None:
         """Exit if the first learner was lost in the script's last `averaged()` block. Collective among its ranks."""
 
-    def note_unsaved(self) -> None:
-        """Called if this learner's part of the job had no writer for the final checkpoint."""
+    def note_final_save(self, has_writer: bool) -> None:
+        """Called after the final checkpoint, with whether this learner's part of the job had a writer for it."""
 
     @contextmanager
     def saving_mean(self) -> Iterator[None]:

@@ -117,7 +117,7 @@ BUGS = {
     ),
     "trusted_writer": Bug(
         "job.elastic.writer:WriterRole.wait_for_confirmation",
-        "return not self._pending",
+        "return not self._pending and not self._lacks_final_save()",
         "return True",
         "success_means_saved",
         "a_lost_last_block_is_repeated_from_the_checkpoint_before_it",

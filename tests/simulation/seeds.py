@@ -24,11 +24,13 @@ def plan_of(seed):
 def _vary(plan, draw):
     optimizer = draw.choice(["SGD", "AdamW"])
     (topology,) = draw.choices(list(TOPOLOGIES), TOPOLOGIES.values())
+    # After a lost piece of the weights, the mean of BatchNorm's statistics finds a new writer, and the job succeeds
+    needs_single_mean = plan.must_fail and any(fault.kind == "late packets" for fault in plan.faults)
     plan = replace(
         plan,
         keywords={"topology": topology, "rescale_updates": optimizer == "AdamW"} | plan.keywords,
         optimizer=optimizer,
-        has_batch_norm=draw.random() < 0.25,
+        has_batch_norm=draw.random() < 0.25 and not needs_single_mean,
         data=draw.choice(["loader", "stream"]),
         accumulate=draw.choice([None, 3]),
     )

@@ -27,6 +27,7 @@ FAULTS_BY_SEED = {  # none of them varies a scenario, so new scenarios do not ch
     1479980708: "the same in an asynchronous job with a quorum",
     1479981388: "a learner that is still joining trains alone, and replaces the model of those that have finished",
     1479980539: "a learner saves at a signal while it catches up, with its old position in the data",
+    1479982432: "a learner leaves the final checkpoint to a group that has yielded too",
 }
 
 

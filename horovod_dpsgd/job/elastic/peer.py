@@ -65,6 +65,7 @@ class Status(NamedTuple):
         is_first, weights: See `writer` and `health`.
         claim: Its last mean that lacked some learners, as the numbers of a `writer.Claim`.
         block: To whom it has left the last `averaged()` block, as the numbers of a `writer.Block`.
+        saved_stop: The stop of the mean that its group has saved as the final checkpoint.
         record: The name of its `records.Record`.
         writer_error: The step and a checksum of the last exception in writing. The checksum is 0 after a later success.
         run_id: The time at which its group started training. A partition keeps it.
@@ -124,6 +125,7 @@ class Status(NamedTuple):
     refusal: str = ""
     claim: Sequence[int] = ()
     block: Sequence[int] = ()
+    saved_stop: int = -1
 
     @property
     def trained_to(self) -> int:

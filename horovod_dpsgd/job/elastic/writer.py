@@ -152,6 +152,7 @@ class WriterRole:
         self._pending: PendingWrites = {}  # since the last step
         self._earlier_pending: PendingWrites = {}  # of the last `averaged()` block before the last step
         self._warned_of: Block | None = None
+        self._unsaved_stop: int | None = None  # of the final checkpoint, if this learner's group had no writer for it
         self._has_averaged = False  # whether the script has taken a mean of the weights since the last step
         self.is_writing = False
         network.set_status(writer_error=json.loads(network.record.latest(records.WRITER_ERROR) or "[]"))
@@ -183,6 +184,7 @@ class WriterRole:
         unconfirmed = self._unconfirmed(self._earlier_pending)
         self._earlier_pending = {index: writer for index, writer in unconfirmed.items() if writer}
         self._pending = {}
+        self._unsaved_stop = None
         self._has_averaged = False
         self.is_writing = False
 
@@ -282,7 +284,7 @@ class WriterRole:
                 self.is_writing |= is_first
                 self._publish_block()
             if not is_first:
-                self._rely_on(self._first)
+                self._pending[tuple(self._network.status.sent[MEAN])] = self._first
 
     def _publish_block(self) -> None:
         assert self._claim is not None
@@ -302,12 +304,17 @@ class WriterRole:
             self._warned_of = block
             log.warning(UNWRITTEN, extra={"event": "unwritten block"})
 
-    def note_unsaved(self) -> None:
-        """Call it if no member of this learner's group has written the final checkpoint."""
-        self._rely_on(self._rival_writer(self._outsiders()))
+    def note_final_save(self, has_writer: bool) -> None:
+        """Call it after the final checkpoint, with whether a member of this learner's group has written it."""
+        stop = self._claim.stop if self._claim else 0
+        self._unsaved_stop = None if has_writer else stop
+        if has_writer:
+            self._network.set_status(saved_stop=stop)
 
-    def _rely_on(self, peer: Peer | None) -> None:
-        self._pending[tuple(self._network.status.sent[MEAN])] = peer
+    def _lacks_final_save(self) -> bool:
+        """Another group's claim is no proof of a save, since that group may have yielded too."""
+        saved = [peer.status.saved_stop for peer in self._network.peers.copy().values()]
+        return self._unsaved_stop is not None and self._unsaved_stop not in saved
 
     def wait_for_confirmation(self) -> bool:
         """Return whether the first learner has done all that was left to it since the last step."""
@@ -315,12 +322,12 @@ class WriterRole:
 
         def awaited() -> list[Peer]:
             self._pending = self._unconfirmed(self._pending)
-            writers = filter(None, self._pending.values())
+            writers = [peer for index, peer in self._pending.items() if peer and not _has_declined(peer.status, index)]
             # One that has gone back to joining will not write, and may be waiting for this learner's state
             return [peer for peer in writers if peer.trains or (peer.is_lost and network.may_reconnect())]
 
         network.wait_for(lambda: not awaited(), lambda: f"{awaited()[0]} has not finished writing", late=awaited)
-        return not self._pending
+        return not self._pending and not self._lacks_final_save()
 
     def has_lost_earlier_block(self) -> bool:
         """Return whether the writer of the last `averaged()` block was lost or cut off in it, and steps followed."""
@@ -363,7 +370,13 @@ class WriterRole:
             self._network.set_status(writer_error=list(success))
 
 
+def _has_declined(status: Status, index: tuple[int, ...]) -> bool:
+    """Return whether a learner has left the block before this index of a mean to nobody."""
+    block = Block.of(status)
+    return block.writer == NOBODY and block.stop == index[0] and block[:2] <= index
+
+
 def _has_passed(writer: Peer | None, index: tuple[int, ...]) -> bool:
-    if writer is None:
+    if writer is None or _has_declined(writer.status, index):
         return False
     return writer.status.stage >= Stage.FINISHED or tuple(writer.status.sent.get(MEAN, ())) > index

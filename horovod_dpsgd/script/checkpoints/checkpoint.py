@@ -165,8 +165,9 @@ class Checkpoint:
         run = self._run
         with run.saving(is_final=True), timeline.section("saving"):
             is_saved = self._save()
+        if is_saved is not False:
+            run.note_final_save(has_writer=bool(is_saved))
         if is_saved is None:
-            run.note_unsaved()
             return
         problem = ""
         if not is_saved:

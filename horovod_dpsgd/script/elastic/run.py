@@ -197,9 +197,9 @@ class ElasticRun(TrainingRun):
     def require_confirmation(self) -> None:
         self._leader.call(lambda membership: membership.lifecycle.require_confirmation())
 
-    def note_unsaved(self) -> None:
+    def note_final_save(self, has_writer: bool) -> None:
         if self._membership and self._leader.stage == Stage.TRAINING:
-            self._membership.lifecycle.writer.note_unsaved()
+            self._membership.lifecycle.writer.note_final_save(has_writer)
 
     def first_checkpoint(self) -> dict[str, Any] | None:
         """Return `own_checkpoint` on the first learner."""

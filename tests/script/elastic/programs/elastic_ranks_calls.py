@@ -107,7 +107,7 @@ optimizer._run.load_weights(earlier)
 assert model[0].weight.requires_grad
 
 # All ranks report a checkpoint without a writer, and their leader remembers it until the next step
-optimizer._run.note_unsaved()
+optimizer._run.note_final_save(has_writer=False)
 assert rank % 2 or not dpsgd.init().membership.lifecycle.writer.wait_for_confirmation()
 
 # What differs between ranks stays with its rank: a part of the optimizer's state, and the position in a stream
