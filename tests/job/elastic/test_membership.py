@@ -497,5 +497,5 @@ def test_the_older_of_two_learners_keeps_a_place_that_both_have():
 def test_a_learner_that_is_first_only_after_it_has_skipped_a_save_cannot_succeed():
     with Networks(1).add_training(1) as (network,):
         (lifecycle := Lifecycle(network)).note_step()
-        lifecycle.writer.rely_on(None)
+        lifecycle.writer.note_final_save(has_writer=False)
         assert lifecycle.is_first() and lifecycle._finish() and network.status.outcome == JobOutcome.OPEN
